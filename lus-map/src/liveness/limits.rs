@@ -46,6 +46,9 @@ pub const RANK_DELAY: Duration = Duration::from_millis(200);
 pub const PING_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long RADOS may be unresponsive before the other daemons are notified. They then probe this daemon through RADOS.
 pub const CUT_THRESHOLD: Duration = Duration::from_millis(1500);
+/// How long a daemon that shows progress may leave a watchdog ping unanswered, or lack its watch. Overload delays
+/// both, and a failover would only add to the load.
+pub const BACKLOG_TIMEOUT: Duration = Duration::from_secs(60);
 
 const fn ms(duration: Duration) -> u128 {
     duration.as_millis()

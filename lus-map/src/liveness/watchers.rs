@@ -9,7 +9,8 @@
 //! If RADOS itself stalls, watches time out through no fault of their clients. A poll is therefore inconclusive if it
 //! fails, is slow, follows a gap, or lacks this daemon's own watch. Such a poll resets all miss counts, and each
 //! instance gets [`WATCH_TIMEOUT`] to reappear before misses count again. Watches also vanish briefly when an OSD goes
-//! down, so an instance whose heartbeats still arrive gets the same grace period.
+//! down, so an instance whose heartbeats still arrive gets the same grace period. If that instance also reports replies
+//! from the OSDs, the request for its new watch may be queued behind other work, and it gets [`BACKLOG_TIMEOUT`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -17,7 +18,9 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use crate::liveness::limits::{POLL_DURATION_MAX, POLL_GAP_MAX, POLL_SPACING_MIN, WATCH_TIMEOUT};
+use crate::liveness::limits::{
+    BACKLOG_TIMEOUT, POLL_DURATION_MAX, POLL_GAP_MAX, POLL_SPACING_MIN, WATCH_TIMEOUT,
+};
 use crate::map::LusMap;
 use crate::model::flag::Flag;
 use crate::model::key::InstanceKey;
@@ -76,7 +79,8 @@ pub struct Rules {
     /// After an inconclusive poll of the watchers (a failed one, for example), each daemon's watch gets
     /// [`WATCH_TIMEOUT`] to reappear.
     pub grace: bool,
-    /// A daemon whose heartbeats still arrive gets [`WATCH_TIMEOUT`] to restore its lost RADOS watch.
+    /// A daemon whose heartbeats still arrive gets [`WATCH_TIMEOUT`] to restore its lost RADOS watch, or
+    /// [`BACKLOG_TIMEOUT`] while it reports progress.
     pub heard: bool,
     /// A daemon instance is not declared dead within [`WATCH_TIMEOUT`] after the detector first sees it.
     pub skip_new: bool,
@@ -132,6 +136,8 @@ pub struct WatchDetector {
     watched: BTreeMap<InstanceKey, Watched>,
     /// Instances whose heartbeats arrive and which report that they can reach RADOS.
     heard: BTreeSet<InstanceKey>,
+    /// Instances that report recent replies from the OSDs to their control client.
+    progressing: BTreeSet<InstanceKey>,
     /// Start time of the last poll.
     last: Option<Duration>,
 }
@@ -139,7 +145,14 @@ pub struct WatchDetector {
 impl WatchDetector {
     /// Creates a detector for the daemon instance `me`.
     pub fn new(me: InstanceKey) -> Self {
-        Self { me, rules: Rules::ALL, watched: BTreeMap::new(), heard: BTreeSet::new(), last: None }
+        Self {
+            me,
+            rules: Rules::ALL,
+            watched: BTreeMap::new(),
+            heard: BTreeSet::new(),
+            progressing: BTreeSet::new(),
+            last: None,
+        }
     }
 
     /// Creates a detector with some rules disabled, for tests and the simulation.
@@ -153,6 +166,12 @@ impl WatchDetector {
     /// The set applies until the next call.
     pub fn set_heard(&mut self, instances: BTreeSet<InstanceKey>) {
         self.heard = instances;
+    }
+
+    /// Sets the daemon instances whose control client gets replies from the OSDs. Those that are also
+    /// [heard](Self::set_heard) get [`BACKLOG_TIMEOUT`] to restore a missing watch. The set applies until the next call.
+    pub fn set_progressing(&mut self, instances: BTreeSet<InstanceKey>) {
+        self.progressing = instances;
     }
 
     /// Records a poll of the map object's watchers, and returns the daemon instances found dead, each with the reason.
@@ -194,7 +213,7 @@ impl WatchDetector {
             if present(key) {
                 (watched.missing, watched.in_grace) = (None, false);
             } else if counts_misses {
-                watched.miss(now, self.heard.contains(key), &self.rules);
+                watched.miss(now, self.heard.contains(key), self.progressing.contains(key), &self.rules);
             }
         }
         self.verdicts(now, map)
@@ -248,10 +267,11 @@ impl WatchDetector {
 }
 
 impl Watched {
-    fn miss(&mut self, now: Duration, heard: bool, rules: &Rules) {
+    fn miss(&mut self, now: Duration, heard: bool, progresses: bool, rules: &Rules) {
         let missing = self.missing.get_or_insert(Missing { since: now, last: now, polls: 0 });
         let patience = (rules.grace && self.in_grace) || (rules.heard && heard);
-        let waits = patience && now.saturating_sub(missing.since) < WATCH_TIMEOUT;
+        let timeout = if rules.heard && heard && progresses { BACKLOG_TIMEOUT } else { WATCH_TIMEOUT };
+        let waits = patience && now.saturating_sub(missing.since) < timeout;
         let apart = now.saturating_sub(missing.last) >= POLL_SPACING_MIN || !rules.spaced_polls;
         if !waits && (missing.polls == 0 || apart) {
             (missing.polls, missing.last) = (missing.polls + 1, now);

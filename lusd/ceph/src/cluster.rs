@@ -6,7 +6,10 @@ use std::{
     os::unix::ffi::OsStrExt,
     path::Path,
     ptr,
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
     time::Duration,
 };
 
@@ -61,6 +64,7 @@ pub(crate) struct Inner {
     fsid: String,
     for_images: bool,
     closed: watch::Sender<bool>,
+    replies: AtomicU64,
 }
 
 // SAFETY: librados locks internally, so a rados_t may be used from several threads at once.
@@ -86,6 +90,14 @@ impl Inner {
 
     pub(crate) fn for_images(&self) -> bool {
         self.for_images
+    }
+
+    /// Counts an operation that returned `rc`, if an OSD executed it. Other errors may come from librados itself, or
+    /// mean that the client is unusable.
+    pub(crate) fn count_reply(&self, rc: c_int) {
+        if rc >= 0 || rc == -libc::ENOENT || rc == -libc::ECANCELED {
+            self.replies.fetch_add(1, Relaxed);
+        }
     }
 }
 
@@ -152,6 +164,7 @@ impl Cluster {
             fsid,
             for_images: options.for_images,
             closed: watch::Sender::new(false),
+            replies: AtomicU64::new(0),
         };
         std::mem::forget(handle); // `inner` shuts it down now
         Ok(Cluster { inner: Arc::new(inner) })
@@ -186,6 +199,12 @@ impl Cluster {
     pub fn instance_id(&self) -> u64 {
         // SAFETY: live, connected handle.
         unsafe { sys::rados_get_instance_id(self.inner.handle) }
+    }
+
+    /// The number of [`Pool::read`] and [`Pool::write`] calls that OSDs have executed for this client. The operations
+    /// of librbd are not included.
+    pub fn replies(&self) -> u64 {
+        self.inner.replies.load(Relaxed)
     }
 
     /// The C API version of the loaded librados (3.0.0 for Ceph 16.2). This is not the Ceph release.

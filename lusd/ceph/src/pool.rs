@@ -136,6 +136,7 @@ impl Pool {
         let _pending = crate::pending::Pending::begin("rados_write_op_operate");
         let receiver = self.start_write(oid, op)?;
         let done = receiver.await.map_err(|_| Error::Shutdown { op: "rados_write_op_operate" })?;
+        self.inner.cluster.inner.count_reply(done.rc);
         check("rados_write_op_operate", oid, done.rc)?;
         Ok(done.version)
     }
@@ -167,6 +168,7 @@ impl Pool {
         let _pending = crate::pending::Pending::begin("rados_read_op_operate");
         let receiver = self.start_read(oid, op)?;
         let done = receiver.await.map_err(|_| Error::Shutdown { op: "rados_read_op_operate" })?;
+        self.inner.cluster.inner.count_reply(done.rc);
         check("rados_read_op_operate", oid, done.rc)?;
         done.state.reply(oid, done.version)
     }
@@ -188,6 +190,24 @@ impl Pool {
             object: oid.into(),
             errno: Errno::from_raw(rc),
         })
+    }
+
+    /// Completes once the writes in flight through this handle have, and the client's callback thread has run. Without
+    /// such writes no OSD is involved.
+    ///
+    /// # Errors
+    /// Any error from librados.
+    pub async fn flush(&self) -> Result<()> {
+        const OP: &str = "rados_aio_flush_async";
+        // SAFETY: the state keeps the ioctx alive until completion.
+        let started = aio::start(self.inner.clone(), |completion| unsafe {
+            sys::rados_aio_flush_async(self.inner.io, completion)
+        });
+        let rc = match started {
+            Ok(receiver) => receiver.await.map_err(|_| Error::Shutdown { op: OP })?.rc,
+            Err(rc) => rc,
+        };
+        check(OP, self.name(), rc).map(drop)
     }
 
     /// Reads all attributes, and all omap pairs whose keys begin with `prefix`, from a single version of the object, in

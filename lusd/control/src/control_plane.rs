@@ -335,6 +335,7 @@ impl<F: FrontEnd> ControlPlane<F> {
         let watchdog = Watchdog {
             me: self.shared.me.clone(),
             pingers: self.front_end.pingers(),
+            rados: self.shared.rados.clone(),
             control: self.shared.control.clone(),
             clients: self.shared.clients.clone(),
             pool,

@@ -16,6 +16,8 @@ pub trait PeerLinks: Send + Sync {
     fn connectivity(&self) -> watch::Receiver<LinkSnapshot>;
     /// Sets whether heartbeats report that this daemon cannot reach RADOS.
     fn set_cut(&self, cut: bool);
+    /// Tells the other daemons that the control client had a reply from an OSD at `at`.
+    fn set_progress(&self, at: Instant);
     /// Tells the other daemons the latest period in which the OSDs answered every ping of this daemon promptly.
     fn set_osds_answered(&self, _period: RangeInclusive<Instant>) {}
     /// Whether the OSDs are known to have answered some other daemon promptly throughout `period`.
@@ -42,6 +44,10 @@ impl PeerLinks for Peers {
 
     fn set_cut(&self, cut: bool) {
         Peers::set_cut(self, cut);
+    }
+
+    fn set_progress(&self, at: Instant) {
+        Peers::set_progress(self, at);
     }
 
     fn set_osds_answered(&self, period: RangeInclusive<Instant>) {

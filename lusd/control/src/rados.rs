@@ -28,6 +28,7 @@ use self::clients::{ClientError, DataClient};
 use self::images::ImageUnavailable;
 use crate::describe::Geometry;
 use crate::owner::steps::{ImageFacts, LockHolder};
+use crate::watchdog::cpu_waits::CpuWaits;
 
 /// A factory for RADOS clients.
 pub trait Rados: Send + Sync + 'static {
@@ -37,6 +38,11 @@ pub trait Rados: Send + Sync + 'static {
     /// Spawns a task of the control plane. The simulation overrides this so that it can stop and kill a process.
     fn spawn(&self, task: Boxed<'static, ()>) -> JoinHandle<()> {
         tokio::spawn(task)
+    }
+
+    /// Returns how long each thread of the process has waited for a CPU. The simulation overrides this.
+    fn cpu_waits(&self) -> CpuWaits {
+        CpuWaits::read()
     }
 }
 
@@ -70,6 +76,12 @@ pub trait RadosClient: Send + Sync + 'static {
 
     /// Stats the map object in `pool` to check that RADOS responds. An error counts as a response.
     fn ping(&self, pool: &str) -> Boxed<'static, PingReply>;
+
+    /// Completes once the client's callback thread has run. No OSD is involved, so a backlog there does not delay it.
+    fn ping_callbacks(&self, pool: &str) -> Boxed<'static, ()>;
+
+    /// A counter that grows while OSDs execute this client's operations.
+    fn replies(&self) -> u64;
 
     /// Waits until this client has the newest OSD map.
     fn wait_for_latest_osdmap(&self) -> Boxed<'_, Result<(), Error>>;

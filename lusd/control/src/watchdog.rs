@@ -2,7 +2,7 @@
 //!
 //! | finding | condition | action |
 //! |---|---|---|
-//! | stuck | no response for [`PING_TIMEOUT`] from a shard, or from a data client while the control client responds | drop the map watch, so that the other daemons declare this one down |
+//! | stuck | no response and no progress for [`PING_TIMEOUT`] from a shard, or from a data client while the control client responds (see `tracker`) | drop the map watch, so that the other daemons declare this one down |
 //! | isolated | no client gets a response from any monitor or OSD for [`PING_TIMEOUT`] | reset sessions, submit no I/O, reject logins |
 //! | cut | the same for half as long | notify the other daemons, which then probe this one through RADOS |
 //! | isolated and cut | no response from any OSD for [`PING_TIMEOUT`], while another daemon got prompt responses | both of the above |
@@ -21,6 +21,8 @@
 //! If the watchdog itself was stalled, it restarts all timeouts, because it knows nothing about the gap. The data
 //! clients' timeouts also restart when the control client responds after a long delay: RADOS was stalled, and clients
 //! resume one by one.
+//!
+//! [`PING_TIMEOUT`]: lus_map::liveness::limits::PING_TIMEOUT
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -28,7 +30,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use lus_map::change::operation;
-use lus_map::liveness::limits::{CUT_THRESHOLD, PING_TIMEOUT};
+use lus_map::liveness::limits::CUT_THRESHOLD;
 use lus_map::{Code, HealthSubject, InstanceKey, LuId, LusMap};
 use lus_map_store::{MapStore, MapWatch, StoreError};
 use lusd_block::service::BlockService;
@@ -37,12 +39,14 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior};
 use tracing::{error, info, warn};
 
+use self::cpu_waits::CpuWaits;
 use self::tracker::{Component, Findings, GAP, Isolation, LARGE_CLIENT_TIMEOUT, PING_INTERVAL, PingTracker};
 use crate::links::PeerLinks;
 use crate::map::register::{self, EndReason};
-use crate::rados::PingReply;
 use crate::rados::clients::{DataClient, DataClients};
+use crate::rados::{PingReply, Rados};
 
+pub mod cpu_waits;
 mod tracker;
 
 /// How often the ping timeouts are checked.
@@ -71,6 +75,8 @@ pub struct Watchdog {
     pub me: InstanceKey,
     /// Handles for pinging the I/O threads (shards).
     pub pingers: Vec<Pinger>,
+    /// Tells how long the process has waited for a CPU.
+    pub rados: Arc<dyn Rados>,
     /// The RADOS client for the map and the LUs' ownership records.
     pub control: DataClient,
     /// The RADOS clients for image I/O.
@@ -97,7 +103,8 @@ impl Watchdog {
     pub async fn run(self) -> EndReason {
         let mut suspects: Option<(Vec<LuId>, Instant)> = None;
         let mut pulses = PingTracker::new(Instant::now());
-        let mut pings = JoinSet::new();
+        let (mut pings, mut callback_pings) = (JoinSet::new(), JoinSet::new());
+        let mut cpu_waits = None;
         let mut tick = tokio::time::interval(TICK);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut ask_at = Instant::now();
@@ -116,6 +123,10 @@ impl Watchdog {
                         }
                         pulses.answered(&who, Instant::now());
                     }
+                    continue;
+                }
+                Some(Ok(who)) = callback_pings.join_next() => {
+                    pulses.callback_ran(&who, Instant::now());
                     continue;
                 }
                 Some(Ok(read)) = reading.join_next() => {
@@ -140,6 +151,10 @@ impl Watchdog {
                 _ = tick.tick() => {}
             }
             let now = Instant::now();
+            self.record_replies(&mut pulses, now);
+            if now >= ask_at {
+                self.record_cpu_wait(&mut pulses, &mut cpu_waits, now);
+            }
             let mut found = pulses.check(now, self.service.completions());
             let lacks_osds = self.check_osds(&pulses, now);
             found.cut |= lacks_osds;
@@ -161,7 +176,7 @@ impl Watchdog {
                 }
                 _ => {}
             }
-            self.act_on_findings(&findings, &found);
+            self.act_on_findings(&findings, &found, &pulses, now);
             if let Some(peers) = &self.peers {
                 // If a thread or RADOS client is stuck, tell the other daemons that RADOS is unreachable. They then
                 // promptly check whether this daemon is alive, although its links to them are up.
@@ -174,12 +189,35 @@ impl Watchdog {
             findings = found;
             if now >= ask_at {
                 ask_at = now + PING_INTERVAL;
+                self.send_callback_pings(&mut pulses, &mut callback_pings, now);
                 self.send_pings(&mut pulses, &mut pings, now);
             }
             if fence_check.is_empty() && pulses.waiting(&Component::Control, now) >= CUT_THRESHOLD {
                 fence_check.spawn(check_fence(self.control.clone(), unfenced_at));
             }
         }
+    }
+
+    /// Records which clients have had replies from OSDs, and tells the other daemons if the control client has.
+    fn record_replies(&self, pulses: &mut PingTracker, now: Instant) {
+        for client in self.clients.current() {
+            pulses.record_replies(&Component::Data(client.addr().clone()), client.replies(), now);
+        }
+        if pulses.record_replies(&Component::Control, self.control.replies(), now)
+            && let Some(peers) = &self.peers
+        {
+            peers.set_progress(now);
+        }
+    }
+
+    /// Records how long the process has waited for a CPU since the sample `last`. A sample reads a file for each
+    /// thread, so it is taken only while a ping is late.
+    fn record_cpu_wait(&self, pulses: &mut PingTracker, last: &mut Option<CpuWaits>, now: Instant) {
+        let sample = pulses.has_late_ping(now).then(|| self.rados.cpu_waits());
+        if let (Some(sample), Some(last)) = (&sample, &last) {
+            pulses.record_cpu_wait(sample.longest_since(last), now);
+        }
+        *last = sample;
     }
 
     /// Compares the OSDs' responses with those that the other daemons get. Returns true if only this one gets none.
@@ -235,17 +273,12 @@ impl Watchdog {
         map.instance(&self.me.id, self.me.up_from).is_some_and(|instance| instance.state.is_up())
     }
 
-    fn act_on_findings(&self, before: &Findings, found: &Findings) {
+    fn act_on_findings(&self, before: &Findings, found: &Findings, pulses: &PingTracker, now: Instant) {
         if found.stuck != before.stuck {
             match &found.stuck {
                 Some(who) => {
-                    let timeout = match who {
-                        Component::Data(addr) if self.clients.is_for_large_images(addr) => {
-                            LARGE_CLIENT_TIMEOUT
-                        }
-                        _ => PING_TIMEOUT,
-                    };
-                    let said = format!("{who} has not responded for {} s", timeout.as_secs());
+                    let said =
+                        format!("{who} has not responded for {} s", pulses.waiting(who, now).as_secs());
                     error!("{said}: dropping the map watch, so that other daemons can take over");
                     self.service.health_checks.raise(Code::DaemonStuck, HealthSubject::Daemon, said);
                 }
@@ -262,6 +295,20 @@ impl Watchdog {
                 "{why}: sessions are reset, logins refused"
             );
             self.service.set_isolated(true);
+        }
+    }
+
+    /// Pings the callback thread of each data client whose ping of the map object is late.
+    fn send_callback_pings(&self, pulses: &mut PingTracker, pings: &mut JoinSet<Component>, now: Instant) {
+        for client in self.clients.current() {
+            let who = Component::Data(client.addr().clone());
+            if pulses.waiting(&who, now) >= PING_INTERVAL && pulses.start_callback_ping(&who) {
+                let ping = client.ping_callbacks(&self.pool);
+                pings.spawn(async move {
+                    ping.await;
+                    who
+                });
+            }
         }
     }
 

@@ -1,13 +1,13 @@
 //! What each daemon can reach apart from the other daemons, as told in its heartbeats. A daemon that gets no response
 //! needs this to tell an outage from being cut off itself.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use lus_map::InstanceKey;
-use lus_map::liveness::limits::REPORT_AGE_MAX;
+use lus_map::liveness::limits::{REPORT_AGE_MAX, WATCH_TIMEOUT};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
@@ -21,6 +21,8 @@ pub(crate) struct Report {
     osds: Option<(Duration, Duration)>,
     /// The floating portals that do not answer the sender, although their hosts do.
     silent_portals: Vec<IpAddr>,
+    /// The age of the last reply from an OSD to the sender's control client. Daemons before 0.7 send none.
+    progress: Option<Duration>,
 }
 
 /// This daemon's observations, and the latest report of each other daemon with its time of arrival.
@@ -28,6 +30,7 @@ pub(crate) struct Report {
 pub(crate) struct Evidence {
     osds: Option<RangeInclusive<Instant>>,
     silent_portals: Vec<IpAddr>,
+    progress: Option<Instant>,
     received: BTreeMap<InstanceKey, (Instant, Report)>,
 }
 
@@ -36,12 +39,22 @@ impl Evidence {
         Report {
             osds: self.osds.as_ref().map(|period| (now - *period.start(), now - *period.end())),
             silent_portals: self.silent_portals.clone(),
+            progress: self.progress.map(|at| now - at),
         }
     }
 
     pub(crate) fn receive(&mut self, from: &InstanceKey, report: Report, now: Instant) {
         self.received.retain(|_, (at, _)| now - *at <= REPORT_AGE_MAX);
         self.received.insert(from.clone(), (now, report));
+    }
+
+    /// See [`LinkSnapshot::progressing`](crate::LinkSnapshot::progressing).
+    pub(crate) fn progressing(&self, now: Instant) -> BTreeSet<InstanceKey> {
+        let is_recent = |at: Instant, age: Duration| age.saturating_add(now - at) < WATCH_TIMEOUT;
+        let reports = self.received.iter();
+        let recent =
+            reports.filter(|(_, (at, report))| report.progress.is_some_and(|age| is_recent(*at, age)));
+        recent.map(|(key, _)| key.clone()).collect()
     }
 
     fn osds_answered(&self, period: &RangeInclusive<Instant>) -> bool {
@@ -54,6 +67,11 @@ impl Evidence {
 }
 
 impl Peers {
+    /// Sets the time of the last reply from an OSD to this daemon's control client.
+    pub fn set_progress(&self, at: Instant) {
+        self.0.evidence.lock().progress = Some(at);
+    }
+
     /// Sets the latest period in which the OSDs answered every ping of this daemon promptly.
     pub fn set_osds_answered(&self, period: RangeInclusive<Instant>) {
         self.0.evidence.lock().osds = Some(period);
@@ -82,6 +100,22 @@ mod tests {
     use lus_map::Epoch;
 
     use super::*;
+
+    #[test]
+    fn peer_is_progressing_until_its_last_reply_is_as_old_as_a_watch_timeout() {
+        let (begun, peer) = (Instant::now(), InstanceKey { id: "b".parse().unwrap(), up_from: Epoch(1) });
+        let at = |second| begun + Duration::from_secs(second);
+        let mut receiver = Evidence::default();
+        receiver.receive(
+            &peer,
+            Evidence { progress: Some(at(0)), ..Evidence::default() }.report(at(3)),
+            at(3),
+        );
+        assert_eq!([4, 5].map(|second| receiver.progressing(at(second)).len()), [1, 0]);
+        let older_version = serde_json::from_str(r#"{"osds":null,"silent_portals":[]}"#).unwrap();
+        receiver.receive(&peer, older_version, at(4));
+        assert!(receiver.progressing(at(4)).is_empty());
+    }
 
     #[test]
     fn peer_counts_only_if_the_osds_answered_it_throughout_the_period() {

@@ -17,7 +17,7 @@
 //! * All input from peers is bounded. An unauthenticated client costs only one short handshake.
 #![forbid(unsafe_code)]
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, SocketAddr, TcpListener as StdTcpListener, TcpStream as StdTcpStream};
 use std::ops::RangeInclusive;
@@ -126,11 +126,14 @@ pub struct LinkSnapshot {
     pub connectivity: Arc<Connectivity>,
     /// The daemon instance elected as the next leader, identified by the map epoch in which it registered.
     pub elected: Option<Epoch>,
+    /// The daemon instances whose control client has had a reply from an OSD within
+    /// [`WATCH_TIMEOUT`](lus_map::liveness::limits::WATCH_TIMEOUT).
+    pub progressing: BTreeSet<InstanceKey>,
 }
 
 impl Default for LinkSnapshot {
     fn default() -> Self {
-        Self { at: Instant::now(), connectivity: Arc::default(), elected: None }
+        Self { at: Instant::now(), connectivity: Arc::default(), elected: None, progressing: BTreeSet::new() }
     }
 }
 
@@ -344,7 +347,9 @@ impl Shared {
         let reach: BTreeMap<_, _> =
             connectivity.own.iter().map(|(key, seen)| (key.clone(), seen.reach)).collect();
         let elected = self.ballots().elected();
-        self.connectivity.send_replace(LinkSnapshot { at: Instant::now(), connectivity, elected });
+        let at = Instant::now();
+        let progressing = self.evidence.lock().progressing(at);
+        self.connectivity.send_replace(LinkSnapshot { at, connectivity, elected, progressing });
         let changed = self.reach.send_if_modified(|sent| {
             let changed = *sent != reach;
             *sent = reach;

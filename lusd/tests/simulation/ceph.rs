@@ -20,6 +20,7 @@ use lusd_control::owner::steps::{ImageFacts, LockHolder};
 use lusd_control::rados::clients::{ClientError, DataClient};
 use lusd_control::rados::images::ImageUnavailable;
 use lusd_control::rados::{BlocklistExpiry, Header, OpenImage, Opened, PingReply, RadosClient, Updates};
+use lusd_control::watchdog::cpu_waits::CpuWaits;
 use lusd_scsi::Operation;
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
@@ -108,6 +109,11 @@ impl lusd_control::rados::Rados for SimRados {
     fn spawn(&self, task: Boxed<'static, ()>) -> JoinHandle<()> {
         self.process.run(task)
     }
+
+    fn cpu_waits(&self) -> CpuWaits {
+        let is_starved = self.process.machine.is_starved.load(SeqCst);
+        is_starved.then(|| (0, self.rados.sim.now())).into_iter().collect()
+    }
 }
 
 struct SimClient {
@@ -154,6 +160,15 @@ impl RadosClient for SimClient {
         Box::pin(async {
             if stat.await == Err(Errno::ESHUTDOWN) { PingReply::Fenced } else { PingReply::Answered }
         })
+    }
+
+    fn ping_callbacks(&self, _: &str) -> Boxed<'static, ()> {
+        let callbacks = self.env.rados.state().callbacks(&self.client.addr);
+        Box::pin(async move { callbacks.pass().await })
+    }
+
+    fn replies(&self) -> u64 {
+        self.env.rados.state().replies(&self.client.addr)
     }
 
     fn wait_for_latest_osdmap(&self) -> Boxed<'_, Result<(), Error>> {
@@ -207,6 +222,9 @@ impl RadosClient for SimClient {
 
     fn open<'a>(&'a self, lu: &'a Lu) -> Boxed<'a, Result<Result<Opened, ImageUnavailable>, Error>> {
         Box::pin(async {
+            if self.env.rados.state().hung_opens.contains(&*self.client.addr) {
+                std::future::pending::<()>().await;
+            }
             let open = Image::open(&self.client, &self.env.oracle, lu_index(&lu.id));
             let image = self.env.step(["open", "opened"], open).await?;
             let facts = ImageFacts { exclusive_lock: true, non_primary: false, same_image: true };

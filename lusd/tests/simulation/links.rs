@@ -5,14 +5,14 @@
 //! an established connection carries the reverse direction until its sender runs out of acknowledgements. If only new
 //! connections are blocked, a connection from the other end carries both directions.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use lus_map::liveness::connectivity::Reach;
-use lus_map::liveness::limits::HEARTBEAT_INTERVAL;
+use lus_map::liveness::limits::{HEARTBEAT_INTERVAL, WATCH_TIMEOUT};
 use lus_map::{Epoch, InstanceKey};
 use lusd_control::links::PeerLinks;
 use lusd_peer::LinkSnapshot;
@@ -101,6 +101,8 @@ pub(crate) struct Links {
     connectivity: watch::Sender<LinkSnapshot>,
     /// True if this daemon gets no response from RADOS. The daemon's heartbeats carry this flag to its peers.
     cut: AtomicBool,
+    /// When this daemon's control client last had a reply from an OSD, as sent in its heartbeats.
+    progress: Mutex<Option<Instant>>,
     /// The state of this daemon's link to each peer, as sent in its heartbeats.
     reach: Mutex<BTreeMap<InstanceKey, Reach>>,
     /// The clock value in each peer's last heartbeat.
@@ -111,8 +113,8 @@ pub(crate) struct Links {
 
 impl Links {
     pub(crate) fn new() -> Arc<Self> {
-        let (connectivity, cut, reach, clocks, ballots) = Default::default();
-        Arc::new(Self { begun: Instant::now(), connectivity, cut, reach, clocks, ballots })
+        let (connectivity, cut, progress, reach, clocks, ballots) = Default::default();
+        Arc::new(Self { begun: Instant::now(), connectivity, cut, progress, reach, clocks, ballots })
     }
 }
 
@@ -123,6 +125,10 @@ impl PeerLinks for Links {
 
     fn set_cut(&self, cut: bool) {
         self.cut.store(cut, SeqCst);
+    }
+
+    fn set_progress(&self, at: Instant) {
+        *lock(&self.progress) = Some(at);
     }
 
     fn connect(&self, _: &InstanceKey) -> Connecting {
@@ -148,6 +154,7 @@ pub(crate) async fn run(world: Arc<World>, me: Arc<Daemon>) {
         let (now, at) = (me.links.now(), Instant::now());
         let map = me.maps.borrow().clone();
         let up = map.daemons().filter(|daemon| daemon.state.is_up()).map(|daemon| daemon.key());
+        let mut progressing = BTreeSet::new();
         for key in up.filter(|key| *key != me.me) {
             let Some(other) = world.network.instance(&key) else { continue };
             let link = links.entry(key.clone()).or_insert(Link { open: false, heard: at });
@@ -169,6 +176,9 @@ pub(crate) async fn run(world: Arc<World>, me: Arc<Daemon>) {
                     table.opened(&key, reached);
                 }
                 link.heard = at;
+                if lock(&other.links.progress).is_some_and(|last| at - last < WATCH_TIMEOUT) {
+                    progressing.insert(key.clone());
+                }
                 lock(&me.links.clocks).insert(key.clone(), other.links.now());
                 table.record_heartbeat(
                     &key,
@@ -206,6 +216,7 @@ pub(crate) async fn run(world: Arc<World>, me: Arc<Daemon>) {
             at,
             connectivity: Arc::new(seen),
             elected: elector.leader().map(Epoch),
+            progressing,
         });
         sleep(HEARTBEAT_INTERVAL).await;
     }

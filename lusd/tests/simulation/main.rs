@@ -39,6 +39,7 @@ mod locks;
 mod nvme;
 mod objects;
 mod oracle;
+mod overload;
 mod peer_session;
 mod portals;
 mod process;

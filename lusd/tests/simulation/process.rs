@@ -52,6 +52,8 @@ pub(crate) struct Machine {
     pub(crate) link: Valve,
     /// While set, this machine's RADOS clients miss every notify except `who`, which asks which daemons are alive.
     pub(crate) loses_notifies: AtomicBool,
+    /// While set, the kernel reports that a thread of each process waits for a CPU all the time.
+    pub(crate) is_starved: AtomicBool,
 }
 
 #[derive(Default)]

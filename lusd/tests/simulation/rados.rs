@@ -59,6 +59,12 @@ struct ClientState {
     in_flight: u32,
     /// For each placement group, signals the completion of the last submitted operation.
     before: BTreeMap<String, oneshot::Receiver<()>>,
+    /// The number of operations that OSDs have executed and answered.
+    replies: u64,
+    /// While the client is [throttled](State::throttle), the time for each operation and the end of the last one.
+    throttle: Option<(Duration, Instant)>,
+    /// Shut while the client's callback thread hangs.
+    callbacks: Arc<Valve>,
 }
 
 /// The state of the simulated Ceph cluster.
@@ -78,6 +84,8 @@ pub(crate) struct State {
     /// True if watches time out during the current OSD stall.
     stall_drops_watches: bool,
     pub(crate) fences: Vec<String>,
+    /// Clients in which opening an image never returns.
+    pub(crate) hung_opens: BTreeSet<String>,
 }
 
 /// The simulated Ceph cluster: its monitors and OSDs.
@@ -100,6 +108,20 @@ impl State {
     pub(crate) fn id(&mut self) -> u64 {
         self.next_id += 1;
         self.next_id
+    }
+
+    /// Makes the OSDs execute the operations of the client `addr` one after another, each in `time`.
+    pub(crate) fn throttle(&mut self, addr: &str, time: Duration) {
+        self.clients.get_mut(addr).expect("a client").throttle = Some((time, Instant::now()));
+    }
+
+    /// The valve that all callbacks of the client `addr` pass.
+    pub(crate) fn callbacks(&self, addr: &str) -> Arc<Valve> {
+        self.clients.get(addr).map(|client| client.callbacks.clone()).unwrap_or_default()
+    }
+
+    pub(crate) fn replies(&self, addr: &str) -> u64 {
+        self.clients.get(addr).map_or(0, |client| client.replies)
     }
 
     fn blocklisted(&self, addr: &str, epoch: u64) -> bool {
@@ -201,6 +223,7 @@ impl Rados {
             next_id: 0,
             stall_drops_watches: false,
             fences: Vec::new(),
+            hung_opens: BTreeSet::new(),
         };
         let rados = Arc::new(Self { sim, state: Mutex::new(state), osds: Valve::default() });
         tokio::spawn(rados.clone().expire_watches());
@@ -340,9 +363,13 @@ impl Client {
         sleep_until(leaves).await;
         self.process.wait_until_running().await;
         let (stamp, arrives) = {
-            let wanted = Instant::now() + rados.sim.latency();
+            let mut wanted = Instant::now() + rados.sim.latency();
             let mut state = rados.state();
             let Some(client) = state.clients.get_mut(&*self.addr) else { return };
+            if let Some((time, end)) = &mut client.throttle {
+                *end = wanted.max(*end) + *time;
+                wanted = *end;
+            }
             (client.epoch, in_order(&mut client.arrived, &pg, wanted))
         };
         sleep_until(arrives).await;
@@ -361,6 +388,11 @@ impl Client {
         drop(done);
         sleep(rados.sim.latency()).await;
         self.process.machine.link.pass().await;
+        let callbacks = rados.state().callbacks(&self.addr);
+        callbacks.pass().await;
+        if let (Ok(_), Some(client)) = (&reply, rados.state().clients.get_mut(&*self.addr)) {
+            client.replies += 1;
+        }
         let _ = sender.send(reply);
     }
 

@@ -12,7 +12,7 @@ use crate::world::{ProcessFault, World};
 
 const SECOND: Duration = Duration::from_secs(1);
 
-async fn start(daemons: usize, lus: usize) -> Arc<World> {
+pub(crate) async fn start(daemons: usize, lus: usize) -> Arc<World> {
     let world = World::new(Sim::new(1, &[], false), daemons, lus, 0, false, false).await;
     for node in world.nodes() {
         world.launch(&node, None);
@@ -58,4 +58,23 @@ async fn large_image_shares_no_client_with_small_ones_and_is_served_again_after_
     assert!(world.nodes()[0].daemon().expect("a running daemon").serves(LARGE_LU));
     assert!(locker(LARGE_LU) != large && !before.contains(&locker(LARGE_LU)));
     assert_eq!(small(), before);
+}
+
+#[tokio::test(flavor = "local", start_paused = true)]
+async fn takeover_that_hangs_in_a_client_starts_again_when_that_client_is_replaced() {
+    const LUS: usize = 8;
+    let world = start(2, LUS).await;
+    let survivor = world.nodes()[1].daemon().expect("a running daemon");
+    let clients = world.map().daemon(&survivor.me.id).expect("a registered daemon").data_addrs.clone();
+    world.rados.state().hung_opens.extend(clients.iter().map(ToString::to_string));
+    world.inject(&world.nodes()[0], ProcessFault::Crash { restart: 600 * SECOND });
+    sleep(10 * SECOND).await;
+    let served = || (0..LUS).filter(|lu| survivor.serves(*lu)).count();
+    assert!(served() < LUS);
+    for client in &clients {
+        world.external_client().blocklist_add(client.as_str(), 10 * 365 * 86_400 * SECOND).await;
+    }
+    sleep(20 * SECOND).await;
+    assert_eq!(served(), LUS);
+    assert_eq!(world.sim.violation().map(|violation| violation.to_string()), None);
 }

@@ -227,6 +227,20 @@ fn peer_with_heartbeats_gets_more_time_to_restore_its_watch() {
 }
 
 #[test]
+fn peer_that_reports_progress_gets_a_minute_to_restore_its_watch_but_only_while_it_is_heard() {
+    let map = map_of(&["a", "b"]);
+    let polls = [each_second(0, 9, "ab"), each_second(10, 90, "a")].concat();
+    let first = |heard: &[&str]| {
+        let mut detector = detector(&map, Rules::ALL);
+        detector.set_heard(heard.iter().map(|name| start(&map, name)).collect());
+        detector.set_progressing([start(&map, "b")].into());
+        run_polls(&mut detector, &map, &polls).into_iter().next()
+    };
+    assert_eq!(first(&["b"]), b(71_000));
+    assert_eq!(first(&[]), b(11_000));
+}
+
+#[test]
 fn new_instance_gets_time_to_establish_its_watch() {
     // b registers in the map and establishes its watch a little later.
     let (before, mut rules) = (map_of(&["a"]), Rules { grace: false, ..Rules::ALL });

@@ -14,11 +14,11 @@ use std::ffi::{c_char, c_int, c_uchar, c_uint, c_void};
 use libc::{iovec, size_t, ssize_t, time_t, timespec};
 
 pub use ceph::rados::{
-    rados_aio_get_return_value, rados_aio_read_op_operate, rados_aio_release, rados_aio_write_op_operate,
-    rados_break_lock, rados_buffer_free, rados_callback_t, rados_cluster_fsid, rados_completion_t,
-    rados_conf_get, rados_conf_parse_argv_remainder, rados_conf_parse_env, rados_conf_read_file,
-    rados_conf_set, rados_connect, rados_create_read_op, rados_create_write_op, rados_create2,
-    rados_get_instance_id, rados_getxattrs_end, rados_getxattrs_next, rados_ioctx_create,
+    rados_aio_flush_async, rados_aio_get_return_value, rados_aio_read_op_operate, rados_aio_release,
+    rados_aio_write_op_operate, rados_break_lock, rados_buffer_free, rados_callback_t, rados_cluster_fsid,
+    rados_completion_t, rados_conf_get, rados_conf_parse_argv_remainder, rados_conf_parse_env,
+    rados_conf_read_file, rados_conf_set, rados_connect, rados_create_read_op, rados_create_write_op,
+    rados_create2, rados_get_instance_id, rados_getxattrs_end, rados_getxattrs_next, rados_ioctx_create,
     rados_ioctx_destroy, rados_ioctx_get_id, rados_ioctx_set_namespace, rados_ioctx_t, rados_list_ctx_t,
     rados_list_lockers, rados_mon_command, rados_nobjects_list_close, rados_nobjects_list_open,
     rados_notify_ack, rados_omap_get_end, rados_omap_iter_t, rados_pool_reverse_lookup,

@@ -453,3 +453,13 @@ async fn watchers_are_listed_by_address() {
     watch.close().await.unwrap();
     pool.write(&oid, WriteOp::new().remove()).await.unwrap();
 }
+
+#[tokio::test]
+async fn client_counts_the_replies_of_osds_but_not_a_flush() {
+    let pool = pool().await;
+    let before = pool.cluster().replies();
+    tokio::time::timeout(HANG_TIMEOUT, pool.flush()).await.unwrap().unwrap();
+    assert_eq!(pool.cluster().replies(), before);
+    assert!(pool.read(&unique("absent"), ReadOp::new().stat()).await.unwrap_err().is_not_found());
+    assert_eq!(pool.cluster().replies(), before + 1);
+}

@@ -266,7 +266,8 @@ impl Driver {
         let (now, took) = (asked - self.begun, asked.elapsed());
         let links = self.links.as_ref().map(|links| links.borrow().clone());
         let fresh = links.filter(|links| links.at.elapsed() <= EVIDENCE_AGE_MAX);
-        self.judge.set_heard(fresh.map(|links| links.connectivity.heard()).unwrap_or_default());
+        self.judge.set_heard(fresh.as_ref().map(|links| links.connectivity.heard()).unwrap_or_default());
+        self.judge.set_progressing(fresh.map(|links| links.progressing).unwrap_or_default());
         let watchers = look.as_ref().map(|look| &look.watchers[..]);
         self.verdicts = self.judge.record_poll(now, took, &self.map, watchers);
         let seen = look.as_ref().map(|look| (look.lease, &look.watchers[..]));

@@ -129,6 +129,18 @@ impl RadosClient for CephClient {
         })
     }
 
+    fn ping_callbacks(&self, pool: &str) -> Boxed<'static, ()> {
+        let (cluster, pool) = (self.cluster.clone(), pool.to_owned());
+        Box::pin(async move {
+            // A new handle has no writes in flight. As for `ping`, an error counts as a response.
+            let _ = async { cluster.pool(&pool, None).await?.flush().await }.await;
+        })
+    }
+
+    fn replies(&self) -> u64 {
+        self.cluster.replies()
+    }
+
     fn wait_for_latest_osdmap(&self) -> Boxed<'_, Result<(), Error>> {
         Box::pin(self.osdmap.get(self.cluster.wait_for_latest_osdmap()))
     }

@@ -1,15 +1,29 @@
 //! The watchdog's decisions, without a clock and without I/O.
+//!
+//! A ping queues behind the other work of its thread or client, so a late ping alone does not prove a hang. While its
+//! ping is outstanding, a shard or data client is stuck after the first of these times:
+//!
+//! | time | counted from | detects |
+//! |---|---|---|
+//! | [`PING_TIMEOUT`] | the last callback of the client; for a shard, the ping | a thread that hangs |
+//! | [`REPLY_TIMEOUT`] | the last reply from an OSD | a client whose connections are dead |
+//! | [`BACKLOG_TIMEOUT`] | the ping | everything else |
+//!
+//! The first two exclude the time in which the process [waited for a CPU](super::cpu_waits).
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use lus_map::ClientAddr;
-use lus_map::liveness::limits::{CUT_THRESHOLD, PING_TIMEOUT};
+use lus_map::liveness::limits::{BACKLOG_TIMEOUT, CUT_THRESHOLD, PING_TIMEOUT};
 use tokio::time::Instant;
 
 /// Replaces `PING_TIMEOUT` for a client for large images, which a group snapshot keeps busy for seconds.
 pub(super) const LARGE_CLIENT_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long a data client whose callbacks run may go without a reply from any OSD. Replies to librbd's own requests,
+/// such as those that renew the watches of a thousand images, cannot be observed.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(15);
 /// How often the watchdog pings each I/O thread and RADOS client.
 pub(super) const PING_INTERVAL: Duration = Duration::from_secs(1);
 /// If more than this time passes between two watchdog checks, the watchdog itself was stalled.
@@ -45,11 +59,26 @@ impl std::fmt::Display for Component {
     }
 }
 
+/// A ping without a response.
+#[derive(Clone, Copy, Debug)]
+struct Outstanding {
+    asked: Instant,
+    /// The start of the time in which the component's thread was not seen to run.
+    ran: Instant,
+    /// The start of the time in which no OSD was seen to reply to the component.
+    replied: Instant,
+}
+
+impl Outstanding {
+    fn new(now: Instant) -> Self {
+        Self { asked: now, ran: now, replied: now }
+    }
+}
+
 /// The ping state of one component.
 #[derive(Clone, Copy, Debug, Default)]
 struct PingState {
-    /// When the outstanding ping was sent, if there is one.
-    asked: Option<Instant>,
+    ping: Option<Outstanding>,
     /// When the most recently answered ping was sent.
     answered: Option<Instant>,
     /// True if the outstanding ping's timeout has been restarted because all of RADOS was stalled. That is allowed only
@@ -57,6 +86,24 @@ struct PingState {
     spared: bool,
     /// The component's own timeout, if it is not `PING_TIMEOUT`.
     timeout: Option<Duration>,
+    /// True while a ping of the client's callback thread is outstanding.
+    pings_callbacks: bool,
+    /// The client's count of replies at the last check.
+    replies: u64,
+}
+
+impl PingState {
+    fn restart(&mut self, now: Instant) {
+        self.ping = self.ping.map(|_| Outstanding::new(now));
+    }
+
+    fn has_timed_out(&self, now: Instant) -> bool {
+        self.ping.is_some_and(|ping| {
+            now >= ping.ran + self.timeout.unwrap_or(PING_TIMEOUT)
+                || now >= ping.replied + REPLY_TIMEOUT
+                || now >= ping.asked + BACKLOG_TIMEOUT
+        })
+    }
 }
 
 /// The reason why a daemon resets its sessions and refuses logins.
@@ -122,9 +169,9 @@ impl PingTracker {
     /// Records a ping to `who` and returns true, unless a ping is still outstanding.
     pub(super) fn start_ping(&mut self, who: &Component, now: Instant) -> bool {
         let pulse = self.pulses.entry(who.clone()).or_default();
-        let asks = pulse.asked.is_none();
+        let asks = pulse.ping.is_none();
         if asks {
-            (pulse.asked, pulse.spared) = (Some(now), false);
+            (pulse.ping, pulse.spared) = (Some(Outstanding::new(now)), false);
         }
         asks
     }
@@ -142,7 +189,7 @@ impl PingTracker {
             self.osd_heard = now;
         }
         let Some(pulse) = self.pulses.get_mut(who) else { return };
-        let asked = pulse.asked.take();
+        let asked = pulse.ping.take().map(|ping| ping.asked);
         pulse.answered = asked;
         let waited = asked.map_or(Duration::ZERO, |asked| now.saturating_duration_since(asked));
         if let (Component::Control, Some(asked)) = (who, asked) {
@@ -152,20 +199,60 @@ impl PingTracker {
         if *who == Component::Control && waited >= CUT_THRESHOLD {
             for (_, pulse) in self.pulses.iter_mut().filter(|(who, _)| matches!(who, Component::Data(_))) {
                 if !std::mem::replace(&mut pulse.spared, true) {
-                    pulse.asked = pulse.asked.map(|_| now);
+                    pulse.restart(now);
                 }
             }
         }
     }
 
+    /// Records a ping of the callback thread of `who` and returns true, unless such a ping is still outstanding.
+    pub(super) fn start_callback_ping(&mut self, who: &Component) -> bool {
+        self.pulses.get_mut(who).is_some_and(|pulse| !std::mem::replace(&mut pulse.pings_callbacks, true))
+    }
+
+    /// Records the response to a ping of the callback thread of `who`.
+    pub(super) fn callback_ran(&mut self, who: &Component, now: Instant) {
+        let Some(pulse) = self.pulses.get_mut(who) else { return };
+        pulse.pings_callbacks = false;
+        if let Some(ping) = &mut pulse.ping {
+            ping.ran = now;
+        }
+    }
+
+    /// Records the client's count of replies from OSDs. Returns true if the count has changed.
+    pub(super) fn record_replies(&mut self, who: &Component, replies: u64, now: Instant) -> bool {
+        let pulse = self.pulses.entry(who.clone()).or_default();
+        if std::mem::replace(&mut pulse.replies, replies) == replies {
+            return false;
+        }
+        (self.heard, self.osd_heard) = (now, now);
+        if let Some(ping) = &mut pulse.ping {
+            (ping.ran, ping.replied) = (now, now);
+        }
+        true
+    }
+
+    /// Whether a shard or a data client has left its ping unanswered for [`PING_INTERVAL`].
+    pub(super) fn has_late_ping(&self, now: Instant) -> bool {
+        let can_be_stuck = |who: &&Component| matches!(who, Component::Shard(_) | Component::Data(_));
+        self.pulses.keys().filter(can_be_stuck).any(|who| self.waiting(who, now) >= PING_INTERVAL)
+    }
+
+    /// Extends the timeouts by `time`, in which the process waited for a CPU.
+    pub(super) fn record_cpu_wait(&mut self, time: Duration, now: Instant) {
+        for ping in self.pulses.values_mut().filter_map(|pulse| pulse.ping.as_mut()) {
+            (ping.ran, ping.replied) = (now.min(ping.ran + time), now.min(ping.replied + time));
+        }
+    }
+
     /// How long the outstanding ping to `who` has been waiting.
     pub(super) fn waiting(&self, who: &Component, now: Instant) -> Duration {
-        self.pulses.get(who).and_then(|pulse| pulse.asked).map_or(Duration::ZERO, |asked| now - asked)
+        self.pulses.get(who).and_then(|pulse| pulse.ping).map_or(Duration::ZERO, |ping| now - ping.asked)
     }
 
     /// If no OSD has responded for [`PING_TIMEOUT`] since a ping, returns the first `PING_TIMEOUT` of that silence.
     pub(super) fn osd_silence(&self, now: Instant) -> Option<RangeInclusive<Instant>> {
-        let start = self.pulses.get(&Component::Control)?.asked?.max(self.osd_heard);
+        let start = self.pulses.get(&Component::Control)?.ping?.asked.max(self.osd_heard);
         (now >= start + PING_TIMEOUT).then(|| start..=start + PING_TIMEOUT)
     }
 
@@ -175,27 +262,26 @@ impl PingTracker {
         if now.saturating_duration_since(self.last) > GAP {
             (self.heard, self.prompt) = (now, None);
             for pulse in self.pulses.values_mut() {
-                pulse.asked = pulse.asked.map(|_| now);
+                pulse.restart(now);
             }
         }
         self.last = now;
         if self.completions != completions {
             (self.completions, self.heard, self.osd_heard) = (completions, now, now);
+            // Host I/O is not counted for each client.
+            for ping in self.pulses.values_mut().filter_map(|pulse| pulse.ping.as_mut()) {
+                ping.replied = now;
+            }
         }
-        let silent = |pulse: &PingState| {
-            pulse.asked.is_some_and(|asked| {
-                now.saturating_duration_since(asked) >= pulse.timeout.unwrap_or(PING_TIMEOUT)
-            })
-        };
         let control = self.pulses.get(&Component::Control).and_then(|pulse| pulse.answered);
         // If the control client got a response to a later ping, RADOS is healthy and only this data client is stuck.
-        let alone = |pulse: &PingState| match (pulse.asked, control) {
-            (Some(asked), Some(answered)) => answered > asked,
+        let alone = |pulse: &PingState| match (pulse.ping, control) {
+            (Some(ping), Some(answered)) => answered > ping.asked,
             _ => false,
         };
         let stuck = self.pulses.iter().find(|(who, pulse)| match who {
-            Component::Shard(_) => silent(pulse),
-            Component::Data(_) => silent(pulse) && alone(pulse),
+            Component::Shard(_) => pulse.has_timed_out(now),
+            Component::Data(_) => pulse.has_timed_out(now) && alone(pulse),
             Component::Control | Component::Monitors => false,
         });
         Findings {

@@ -118,7 +118,7 @@ impl Fixture {
             node.links.send_replace(Links {
                 at: Instant::now(),
                 connectivity: Arc::new(connectivity),
-                elected: None,
+                ..Links::default()
             });
         }
     }

@@ -148,3 +148,66 @@ fn watchdog_restarts_its_ping_timeouts_if_it_has_not_run_for_15_s() {
     let found = tracker.check(later + PING_TIMEOUT, 0);
     assert!(found.isolation.is_some() && found.stuck == Some(Component::Shard(0)));
 }
+
+/// Leaves a ping to `who` unanswered while the control client responds. Calls `meanwhile` before each second's check,
+/// and returns the second in which `who` is found stuck.
+fn stuck_after(who: &Component, meanwhile: impl Fn(&mut PingTracker, u64, Instant) -> u64) -> Option<u64> {
+    let begun = Instant::now();
+    let mut tracker = PingTracker::new(begun);
+    tracker.start_ping(who, begun);
+    (1..100).find(|second| {
+        let now = begun + Duration::from_secs(*second);
+        tracker.start_ping(&Component::Control, now);
+        tracker.answered(&Component::Control, now);
+        let completions = meanwhile(&mut tracker, *second, now);
+        tracker.check(now, completions).stuck.as_ref() == Some(who)
+    })
+}
+
+#[test]
+fn data_client_with_a_late_ping_gets_more_time_the_more_progress_it_shows() {
+    // The last second of callbacks, of replies and of host I/O, and the second in which the client is stuck.
+    for (case, callbacks, replies, host_io, stuck) in [
+        ("hung thread", 0, 0, 0, 3),
+        ("hung thread beside native reads", 0, 0, 99, 3),
+        ("dead connections", 99, 0, 0, 15),
+        ("backlog", 0, 99, 0, 60),
+        ("backlog of host I/O", 99, 0, 99, 60),
+        ("hang during a backlog", 20, 20, 0, 23),
+    ] {
+        let found = stuck_after(&data(), |tracker, second, now| {
+            if tracker.start_callback_ping(&data()) && second <= callbacks {
+                tracker.callback_ran(&data(), now);
+            }
+            tracker.record_replies(&data(), second.min(replies), now);
+            second.min(host_io)
+        });
+        assert_eq!(found, Some(stuck), "{case}");
+    }
+}
+
+#[test]
+fn time_without_a_cpu_counts_only_toward_the_backlog_timeout() {
+    for who in [Component::Shard(0), data()] {
+        for (wait_ms, stuck) in [(0, 3), (500, 6), (990, 60), (5000, 60)] {
+            let found = stuck_after(&who, |tracker, _, now| {
+                tracker.record_cpu_wait(Duration::from_millis(wait_ms), now);
+                0
+            });
+            assert_eq!(found, Some(stuck), "{who}, {wait_ms} ms in each second");
+        }
+    }
+}
+
+#[test]
+fn daemon_whose_pings_are_all_backlogged_is_not_cut_off_while_other_operations_complete() {
+    let begun = Instant::now();
+    let mut tracker = PingTracker::new(begun);
+    tracker.start_ping(&Component::Control, begun);
+    for second in 1..=13 {
+        let now = begun + Duration::from_secs(second);
+        tracker.record_replies(&Component::Control, second.min(10), now);
+        assert_eq!(tracker.check(now, 0).isolation.is_some(), second == 13);
+        assert_eq!(tracker.osd_silence(now).is_some(), second == 13);
+    }
+}
