@@ -208,6 +208,10 @@ pub(super) async fn run(
     foreign_until: &mut Option<Instant>,
 ) -> Result<Held, AcquireError> {
     let (begun, pool, mut replacement) = (Instant::now(), pool_of(lu), shared.clients.watch(&lu.id));
+    // Another thread may have replaced the client since the caller chose it, which `replacement` would not report.
+    if replacement.seen() != client.addr() {
+        return Err(AcquireError::ClientReplaced);
+    }
     let admission = tokio::select! {
         biased;
         // An image that is suspected of hanging librbd might hold its permit forever.
