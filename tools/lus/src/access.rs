@@ -2,9 +2,9 @@
 
 pub(crate) mod allow;
 pub(crate) mod auth;
-pub(crate) mod cut_off;
 pub(crate) mod effective;
 pub(crate) mod host;
+pub(crate) mod impact;
 pub(crate) mod lun;
 pub(crate) mod target;
 pub(crate) mod tls;

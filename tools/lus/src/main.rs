@@ -33,8 +33,8 @@ use clap::{FromArgMatches, Parser};
 use lusd_ceph::{Cluster, Errno};
 use serde_json::{Value, json};
 
-use crate::access::cut_off::{self, ConnectedHosts};
 use crate::access::host::HostCommand;
+use crate::access::impact::{self, ConnectedHosts};
 use crate::args::{Cli, Command};
 use crate::cli::error::{Failure, Kind, Result};
 use crate::cli::options::Global;
@@ -157,7 +157,7 @@ async fn with_session(global: &Global, command: Option<&Command>) -> Result<Repl
     let mut reply = execute(&session, command, global.format).await;
     // With `--if-exists`, an absent object counts as removed.
     let has_ended = reply.as_ref().err().is_none_or(|failure| failure.kind == Kind::Absent);
-    if has_ended && command.is_some_and(cut_off::asserts_revocation) {
+    if has_ended && command.is_some_and(impact::asserts_revocation) {
         session.confirm_earlier_changes().await;
     }
     if let Some(connected) = connected {

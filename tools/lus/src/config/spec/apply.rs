@@ -16,7 +16,7 @@ use super::progress::Progress;
 use super::secrets::SecretChanges;
 use super::tls_keys::KeyChanges;
 use super::{ApplyArgs, map_or_empty};
-use crate::access::{auth, cut_off, lun};
+use crate::access::{auth, impact, lun};
 use crate::cli::error::{Failure, Result};
 use crate::cli::output::{Reply, count, first_few};
 use crate::cli::text;
@@ -85,7 +85,7 @@ impl ApplyArgs {
         let mut notes: Vec<String> = found.notes.drain(..).chain(plan.notes).chain(warnings).collect();
         notes.extend(protection::warning(&asked, &map, &after));
         if self.dry_run {
-            notes.extend(cut_off::preview(session, &map, &after).await);
+            notes.extend(impact::preview(session, &map, &after).await);
         } else if !differences.is_empty() {
             let work = async {
                 session.load_or_create_map().await?;

@@ -1,4 +1,4 @@
-//! Names the connected hosts that a command cuts off, by comparing the map before and after the command.
+//! Names the connected hosts that lose access, a path or a disk by a command. Compares the map before and after it.
 //!
 //! The sessions are read first, because the change ends them. The notes are advice, so a failed read only omits them.
 
