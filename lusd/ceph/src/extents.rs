@@ -89,7 +89,8 @@ impl Image {
             Counted::Own | Counted::WithParents => None,
         };
         let (include_parent, whole_object) = (u8::from(*counted == Counted::WithParents), u8::from(!exact));
-        self.call("rbd_diff_iterate2", move |inner| {
+        // librbd makes no callback for a hole.
+        self.call_with_probes("rbd_diff_iterate2", move |inner| {
             let mut sum = 0u64;
             let since = since.as_ref().map_or(ptr::null(), |name| name.as_ptr());
             // SAFETY: the handle is valid and `since` is null or NUL-terminated. The callback casts `arg` back to `u64`

@@ -420,6 +420,19 @@ impl Image {
         blocking_in(inner.data_pool_id, op, move || call(&inner)).await
     }
 
+    /// Like [`call`](Self::call), for a call in which librbd can visit many objects without reporting progress.
+    pub(crate) async fn call_with_probes<T: Send + 'static>(
+        &self,
+        op: &'static str,
+        call: impl FnOnce(&Inner) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let Some(pool) = &self.inner.pool else { return self.call(op, call).await };
+        tokio::select! {
+            done = self.call(op, call) => done,
+            never = Box::pin(crate::pending::probe(pool, self.inner.data_pool_id)) => match never {},
+        }
+    }
+
     /// The features of the image, which can change while it is open.
     ///
     /// # Errors

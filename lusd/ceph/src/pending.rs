@@ -7,6 +7,13 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
+use crate::{Pool, ReadOp};
+
+/// Interval between the probes for a call that reports no progress.
+const PROBE_INTERVAL: Duration = Duration::from_millis(500);
+/// Probes stand in for a call's progress for this long. The call may hang on a single object, which no probe finds.
+const PROBE_TIME_MAX: Duration = Duration::from_secs(3600);
+
 static CALLS: Mutex<Calls> = Mutex::new(Calls::new());
 
 struct Calls {
@@ -51,6 +58,25 @@ impl Drop for Pending {
 /// Records that a long call, such as a flatten, has made progress.
 pub(crate) fn note_progress() {
     CALLS.lock().last_progress = Some(Instant::now());
+}
+
+/// Counts answers from `pool`, and from the pool with the ID `data_pool`, as progress. Never completes.
+///
+/// Each probe asks for another missing object, so a placement group that is stuck soon stops the probes.
+pub(crate) async fn probe(pool: &Pool, data_pool: i64) -> std::convert::Infallible {
+    let (start, mut data) = (Instant::now(), None);
+    for number in (0u64..).take_while(|_| start.elapsed() < PROBE_TIME_MAX) {
+        tokio::time::sleep(PROBE_INTERVAL).await;
+        if data.is_none() && data_pool != pool.id() {
+            data = pool.cluster().pool_by_id(data_pool, Some(pool.namespace())).await.ok();
+        }
+        for pool in std::iter::once(pool).chain(&data) {
+            // An error is an answer too.
+            let _ = pool.read(&format!("lus_probe.{number}"), ReadOp::new().stat()).await;
+        }
+        note_progress();
+    }
+    std::future::pending().await
 }
 
 /// Returns the oldest call that is still awaited, and the time since it began or since librbd last reported progress.

@@ -332,6 +332,7 @@ fn list_objects(inner: &Inner, max: usize) -> Result<Vec<String>> {
         if rc != 0 {
             break;
         }
+        crate::pending::note_progress();
         // SAFETY: on success `name` is NUL-terminated and valid until the next call.
         names.push(unsafe { CStr::from_ptr(name) }.to_string_lossy().into_owned());
     }

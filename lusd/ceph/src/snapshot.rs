@@ -139,7 +139,8 @@ impl Image {
         progress: impl FnMut(u64, u64) + Send + 'static,
     ) -> Result<()> {
         let c_name = name_cstring("snapshot name", snapshot)?;
-        self.call("rbd_snap_rollback_with_progress", move |inner| {
+        // librbd reports no progress while it shrinks an image that has grown since the snapshot.
+        self.call_with_probes("rbd_snap_rollback_with_progress", move |inner| {
             let mut progress = progress;
             let (callback, arg) = on_progress(&mut progress);
             // SAFETY: the handle is live and the name is NUL-terminated. `arg` has the type that the callback expects
