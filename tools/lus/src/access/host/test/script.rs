@@ -1,7 +1,7 @@
 //! The steps of a test: the prompts, the moves, and the polling of the daemons meanwhile.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::io::{self, BufRead, Read};
+use std::io::{self, BufRead, IsTerminal, Read};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,6 +24,7 @@ use crate::cluster::daemons;
 use crate::cluster::session::Session;
 use crate::cluster::state::State;
 use crate::daemons::daemon::stop;
+use crate::lu::wwn_of;
 
 /// Interval between requests for the daemons' records.
 const POLL: Duration = Duration::from_secs(1);
@@ -36,6 +37,8 @@ const DAEMON_TIMEOUT: Duration = Duration::from_secs(120);
 /// The load has begun when this many of the last [`RECENT_POLLS`] have found new writes. It has ended when none has.
 const STEADY_POLLS: usize = 3;
 const RECENT_POLLS: usize = 5;
+/// Lines from a terminal are discarded before a prompt, until none has arrived for this long.
+const TYPE_AHEAD: Duration = Duration::from_millis(200);
 /// Maximum length of an answer in bytes.
 const ANSWER_BYTES_MAX: u64 = 1024;
 
@@ -208,6 +211,10 @@ impl<'a> Script<'a> {
 
     /// Polls until the user answers. Returns `None` at the end of the input.
     async fn ask(&mut self, prompt: &str) -> Result<Option<String>> {
+        // A key that was pressed during the moves must not remove a disk that the host still uses.
+        while io::stdin().is_terminal()
+            && matches!(timeout(TYPE_AHEAD, self.answers.recv()).await, Ok(Some(_)))
+        {}
         print_stderr(prompt);
         loop {
             let answer = timeout(POLL, self.answers.recv()).await;
@@ -229,7 +236,11 @@ impl<'a> Script<'a> {
         let (lu, size) = (map.lu(id).ok_or_else(|| gone(name))?, self.args.size);
         let identity = match subject.target.is_nqn() {
             true => format!("namespace {lun}, {size}, UUID {}", lu.namespace_uuid()),
-            false => format!("LUN {lun}, {size}, serial number {}", lu.serial),
+            false => format!(
+                "LUN {lun}, {size}, WWN {}\n  serial number {}",
+                wwn_of(id, lu.wwn.as_ref()),
+                lu.serial
+            ),
         };
         self.ask(&format!(
             "created the scratch disk {name}:\n  {identity}\n\n\
