@@ -190,14 +190,15 @@ class Row:
     delay_ms: float
     goal: str
     bound: float
-    # Whether the row has a command that NVMe does not share with SCSI.
-    has_nvme: bool = False
+    # NVMe is measured only where it has a command of its own.
+    sides: tuple[str, ...] = ("lusd", "tgt", "librbd")
 
 
 ROWS = {
-    "unmap": Row(unmap, 10, "64k/60k", 2, has_nvme=True),
+    # tgt 1.0.85 takes the byte count that rbd_discard returns for an error, and fails an UNMAP after its first range.
+    "unmap": Row(unmap, 10, "64k/60k", 2, ("lusd", "lusd-nvme", "librbd")),
     "zeroes": Row(zeroes, 1, "sent/written", 0.05),
-    "copy": Row(copy, 100, "offloaded/host", 1.3, has_nvme=True),
+    "copy": Row(copy, 100, "offloaded/host", 1.3, SIDES),
     "holes": Row(holes, 1, "copy/read", 1.3),
     "clone": Row(clone, 1, "1M_sent_mib", 1.1),
 }
@@ -206,7 +207,7 @@ NVME_COPY_BOUND = 1.1
 
 
 def sides_of(row: str, names: Sequence[str]) -> list[str]:
-    return [name for name in names if name != "lusd-nvme" or ROWS[row].has_nvme]
+    return [name for name in names if name in ROWS[row].sides]
 
 
 def choose(rows: Sequence[str], names: str | None) -> tuple[list[str], list[str]]:
