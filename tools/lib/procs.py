@@ -22,6 +22,9 @@ exec "$@"
 
 # Field 22 of /proc/PID/stat, counted after the parenthesised name (fields 3 and on).
 _STATE, _START_TIME = 0, 19
+# If set, daemons stay in the caller's session. Linux divides CPU time among sessions first (autogroups), so a session of
+# its own would shield a daemon from a benchmark's load.
+SAME_SESSION_VARIABLE = "LUS_SAME_SESSION"
 
 
 def raise_file_limit():
@@ -53,6 +56,7 @@ class Process:
     def start(self, argv, pass_fds=()):
         """Starts it detached from the terminal and returns when it is on record; the caller knows that it does not run."""
         self.record.unlink(missing_ok=True)
+        stays = bool(os.environ.get(SAME_SESSION_VARIABLE))
         with open(self.output, "ab") as output:
             self.child = subprocess.Popen(
                 ["/bin/sh", "-c", _RECORD_AND_EXEC, self.record, *argv],
@@ -60,7 +64,8 @@ class Process:
                 stdout=output,
                 stderr=output,
                 env=clean_environment(),
-                start_new_session=True,
+                start_new_session=not stays,
+                process_group=0 if stays else None,
                 cwd="/",
                 pass_fds=pass_fds,
             )
