@@ -107,6 +107,7 @@ WRITTEN_FOR: tuple[tuple[tuple[str, ...], tuple[str, ...]], ...] = (
     (("lusd/tasks/src/view*", "lusd/iscsi-tcp/src/connection/login*", "lusd/control/src/map/view*"), ("qa address-rules",)),
     (("tools/lus/src/lu*", "tools/lus/src/cluster/image*", "lusd/control/src/owner*"), ("qa operations",)),
     (("lusd/rbd/src/*", "lusd/block/src/work.rs", "lusd/control/src/map/reconcile.rs"), ("qa zero-detection",)),
+    (("tools/lus/src/lu/clone.rs",), ("qa clone-object-size",)),
     (("lusd/control/src/owner*", "lusd/control/src/rados*", "tools/lus/src/lu/migrate*"), ("qa quarantine",)),
     (("lusd/control/src/rados/pool_usage*", "lusd/control/src/owner/pool_semaphore*", "lusd/control/src/rados/clients*"), ("qa one-pool-hangs",)),
     (("lusd/portal-helper/src/*",), ("suite stale-write",)),

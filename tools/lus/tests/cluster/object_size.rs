@@ -1,4 +1,5 @@
-//! Clones whose object size differs from their parent's.
+//! Clones whose object size differs from their parent's. A migration and a group clone need a daemon, so
+//! `qa/checks/clone-object-size` has those.
 
 use lusd_ceph::{Image, OpenMode, ReadOp};
 use serde_json::Value;
@@ -90,12 +91,12 @@ fn first_small_write_to_a_clone_copies_one_of_its_own_objects() {
 }
 
 #[test]
-fn rollback_migration_and_flatten_keep_the_data_and_the_object_size_of_a_clone() {
+fn rollback_and_flatten_keep_the_data_and_the_object_size_of_a_clone() {
     let f = Fixture::new();
     for (layout, object_size) in
         [("", MIB), ("--object-size 256K", 4 * MIB), ("--stripe-unit 2M --stripe-count 2", 512 << 10)]
     {
-        let [gold, clone, moved] = names(["gold", "clone", "moved"]);
+        let [gold, clone] = names(["gold", "clone"]);
         let mut data = full_disk(&f, &gold, layout);
         f.lus(&format!("lu clone {gold} {clone} --object-size {object_size}B")).message();
         write(&f, &clone, &mut data, (MIB - 4096, 8192), 2);
@@ -107,34 +108,13 @@ fn rollback_migration_and_flatten_keep_the_data_and_the_object_size_of_a_clone()
         assert_content(&f, &clone, &data);
 
         f.lus(&format!("lu snap rm {clone} before")).message();
-        f.lus(&format!("lu migrate {clone} {moved}")).message();
-        write(&f, &moved, &mut data, (3 * MIB, 4096), 4);
-        assert_content(&f, &moved, &data);
+        write(&f, &clone, &mut data, (3 * MIB, 4096), 4);
+        assert_content(&f, &clone, &data);
 
-        f.lus(&format!("lu flatten {moved}")).message();
+        f.lus(&format!("lu flatten {clone}")).message();
         remove(&f, &gold);
-        assert_content(&f, &moved, &data);
-        assert_eq!(image_info(&moved)["object_size"], object_size);
-        remove(&f, &moved);
-    }
-}
-
-#[test]
-fn group_clone_gives_every_member_the_object_size() {
-    let f = Fixture::new();
-    let members = names(["data", "log"]);
-    let data = [full_disk(&f, &members[0], ""), full_disk(&f, &members[1], "--object-size 256K")];
-    f.lus(&format!("lu group add db {}", members.join(" "))).message();
-    f.lus("lu group snap create db first").message();
-    f.lus("lu group clone db@first test --object-size 1M").message();
-    f.lus("lu group clone db@first test --object-size 2M").failure(EEXIST);
-    f.lus("lu group rm test").message();
-    f.lus("lu group rm db --yes-i-really-mean-it").message();
-    for (member, data) in members.iter().zip(&data) {
-        let clone = member.replace('/', "/test-");
-        assert_eq!(image_info(&clone)["object_size"], MIB);
-        assert_content(&f, &clone, data);
+        assert_content(&f, &clone, &data);
+        assert_eq!(image_info(&clone)["object_size"], object_size);
         remove(&f, &clone);
-        remove(&f, member);
     }
 }
