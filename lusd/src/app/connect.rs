@@ -77,14 +77,16 @@ impl Attempt {
     fn keyring(&self) -> Result<&str, String> {
         let paths: Vec<&str> = self.keyrings.split([',', ';', ' ']).filter(|path| !path.is_empty()).collect();
         let (entry, mut unreadable) = (format!("[{}]", self.name), None);
+        let own = format!("/var/lib/ceph/lus/{}-{}/keyring", self.cluster, self.id);
         for path in &paths {
             match std::fs::read(path).map(|raw| String::from_utf8_lossy(&raw).into_owned()) {
                 Ok(text) if text.lines().any(|line| line.trim() == entry) => return Ok(path),
                 Ok(_) => {
-                    let problem = format!("the keyring {path} has no key for {}", self.name);
-                    return Err(
-                        unreadable.unwrap_or_else(|| format!("{problem} ({})", self.new_keyring(path)))
-                    );
+                    // `lus daemon auth` does not replace the keyring of another user.
+                    let step = if *path == own { "move that file away" } else { "use a separate keyring" };
+                    let (name, write) = (&self.name, self.new_keyring(&own));
+                    let problem = format!("the keyring {path} has no key for {name} ({step}, and {write})");
+                    return Err(unreadable.unwrap_or(problem));
                 }
                 Err(error) if error.kind() == ErrorKind::NotFound => {}
                 Err(error) => {
@@ -93,7 +95,6 @@ impl Attempt {
                 }
             }
         }
-        let own = format!("/var/lib/ceph/lus/{}-{}/keyring", self.cluster, self.id);
         // The daemon's own path comes before librados's search path, but not before a single path that was given.
         let (first, tried) = match paths[..] {
             [only] => (only, only.to_owned()),
@@ -133,6 +134,7 @@ mod tests {
             (attempt("none"), Errno::ENOENT, format!("there is no keyring at {} (write", path("none"))),
             (attempt("folder"), Errno::ENOENT, format!("cannot read the keyring {}", path("folder"))),
             (attempt("other"), Errno::ENOENT, format!("{} has no key for client.lus.a", path("other"))),
+            (attempt("other"), Errno::EACCES, "auth a -o /var/lib/ceph/lus/ceph-a/keyring".to_owned()),
             (attempt("own"), Errno::EACCES, format!("refuse the key in the keyring {}", path("own"))),
             (attempt("own"), Errno::ETIMEDOUT, "at mon1 (check mon_host in /x/ceph.conf".to_owned()),
             (bare(), Errno::ENOENT, "/x/ceph.conf has no mon_host".to_owned()),
