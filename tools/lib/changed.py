@@ -108,6 +108,7 @@ WRITTEN_FOR: tuple[tuple[tuple[str, ...], tuple[str, ...]], ...] = (
     (("tools/lus/src/lu*", "tools/lus/src/cluster/image*", "lusd/control/src/owner*"), ("qa operations",)),
     (("lusd/rbd/src/*", "lusd/block/src/work.rs", "lusd/control/src/map/reconcile.rs"), ("qa zero-detection",)),
     (("tools/lus/src/lu/clone.rs",), ("qa clone-object-size",)),
+    (("lusd/nvme/src/copy.rs", "lusd/nvme/src/queue/copy.rs", "qa/lib/nvme_linux/copies.py"), ("suite nvme copy",)),
     (("lusd/control/src/owner*", "lusd/control/src/rados*", "tools/lus/src/lu/migrate*"), ("qa quarantine",)),
     (("lusd/control/src/rados/pool_usage*", "lusd/control/src/owner/pool_semaphore*", "lusd/control/src/rados/clients*"), ("qa one-pool-hangs",)),
     (("lusd/portal-helper/src/*",), ("suite stale-write",)),
