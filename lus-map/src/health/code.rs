@@ -98,13 +98,13 @@ codes! {
         "a daemon's address is on the OSD blocklist; the daemon keeps retrying", "find the entry with ceph osd blocklist \
          ls; if LUS did not add it, run ceph osd blocklist rm ADDRESS";
     DaemonLog "LUS_DAEMON_LOG" Warn, "1 daemon cannot write its log", "{} daemons cannot write their log",
-        "a daemon cannot write its log and keeps running without it", "free disk space, or fix the log directory";
+        "a daemon cannot write its log and keeps running without it", "free disk space, or give the daemon's user the log file and its directory";
     DaemonMetrics "LUS_DAEMON_METRICS" Warn, "1 daemon cannot export its metrics", "{} daemons cannot export their metrics",
         "a daemon cannot listen on its Prometheus port; disks are still served", "stop the process that uses the port, \
          or change lus_metrics_port";
     DaemonSocket "LUS_DAEMON_SOCKET" Warn, "1 daemon has no admin socket", "{} daemons have no admin socket",
         "a daemon cannot open its admin socket, so `ceph daemon` commands fail; disks are still served", "stop the process that uses the socket, \
-         fix its directory, or change admin_socket";
+         give the daemon's user the socket and its directory, or change admin_socket";
     NvmePortal "LUS_NVME_PORTAL" Warn, "1 NVMe port is closed", "{} NVMe ports are closed",
         "a daemon cannot listen on an NVMe/TCP port, and keeps trying; iSCSI is not affected", "stop the process that uses the port, \
          or change lus_nvme_portals or lus_nvme_discovery_port";

@@ -166,6 +166,8 @@ impl Image {
 
 #[cfg(test)]
 mod tests {
+    use lusd_completion::Mapped;
+
     use super::*;
 
     #[test]

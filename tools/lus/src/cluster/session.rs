@@ -594,7 +594,7 @@ fn cannot_connect(error: &lusd_ceph::Error, name: &str) -> Failure {
     let hint = match error.errno() {
         Errno::ENOENT => "; check the configuration file (-c FILE) and the keyring (-k FILE)",
         Errno::EACCES | Errno::EPERM => {
-            "; check that the keyring (-k FILE) has the key for this client name (-n NAME)"
+            "; check that the keyring (-k FILE) exists, and has the key for this client name (-n NAME)"
         }
         Errno::ETIMEDOUT => "; no monitor answered",
         _ => "",
