@@ -130,7 +130,7 @@ WRITTEN_FOR: tuple[tuple[tuple[str, ...], tuple[str, ...]], ...] = (
     (("qa/lib/platforms/*", "qa/lib/vm/platforms.py", "qa/tasks/lus_plat*"), ("suite platforms", "suite platforms libvirt", "suite platforms watchdogs")),
     (("lus-map/src/value/default_wwn.rs", "doc/hosts/*.rules"), ("suite platforms", "suite platforms libvirt")),
     (("lusd/block/src/reserve*", "doc/hosts/clusters.md"), ("suite platforms watchdogs",)),
-    (("*/host_test*", "tools/lus/src/access/host/test*", "lusd/block/src/stats/scratch.rs", "lusd/tasks/src/task_set/end.rs"), ("qa host-test",)),
+    (("tools/lus/src/access/host/test*", "*/host_test*", "lusd/block/src/stats/scratch.rs", "lusd/tasks/src/task_set/end.rs"), ("qa host-test",)),
     (("lusd/ceph/src/pending.rs", "tools/lus/src/cli/timeout.rs"), ("qa ceph-timeout",)),
 )
 
