@@ -70,6 +70,44 @@ impl<F: FnOnce(bool) + Send> Observer for Observed<F> {
     }
 }
 
+/// The argument of librbd's callback for a read whose data is inspected before it completes.
+struct Inspected<F> {
+    op: *mut Op,
+    inspector: F,
+}
+
+impl<F: FnOnce(FinishedRead) + Send> Observer for Inspected<F> {
+    fn attach(&mut self, op: *mut Op) -> Callback {
+        self.op = op;
+        complete_inspected::<F>
+    }
+}
+
+/// A successful read of [`Image::read_inspected`], which has not completed on its queue yet.
+pub struct FinishedRead {
+    op: Box<Op>,
+    data: *const u8,
+    len: usize,
+}
+
+// SAFETY: `data` points into the heap buffer of `op`, which is Send, and which librbd no longer uses.
+unsafe impl Send for FinishedRead {}
+
+impl FinishedRead {
+    /// The bytes that librbd has read.
+    pub fn data(&self) -> &[u8] {
+        // SAFETY: librbd has initialized `len` bytes at `data`, in a buffer that `op` owns.
+        unsafe { std::slice::from_raw_parts(self.data, self.len) }
+    }
+
+    /// Completes the read with its data, or with an error instead.
+    pub fn complete(self, result: Result<(), Errno>) {
+        let result = result.map_or_else(|errno| -(errno.raw() as isize), |()| self.len as isize);
+        // SAFETY: the operation is ours, has not been finished, and has `len` initialized bytes.
+        unsafe { finish(Box::into_raw(self.op), result) }
+    }
+}
+
 /// The number under which an operation completes on its queue, and optionally an observer of the completion.
 pub struct Token {
     token: u64,
@@ -116,6 +154,23 @@ impl Image {
         self.submit(op, observer, |image, completion| unsafe {
             sys::rbd_aio_read(image, offset, len, data.cast(), completion)
         })
+    }
+
+    /// Like [`Image::read`], but a successful read goes to `inspector`, which must complete it. `inspector` runs on a
+    /// librbd thread, so it must not block.
+    ///
+    /// # Errors
+    /// See [`SubmitError`].
+    pub fn read_inspected(
+        &self,
+        queue: &Arc<CompletionQueue>,
+        token: u64,
+        (offset, len): (u64, usize),
+        buf: BytesMut,
+        inspector: impl FnOnce(FinishedRead) + Send + 'static,
+    ) -> Result<(), SubmitError> {
+        let observer = Box::new(Inspected { op: std::ptr::null_mut(), inspector });
+        self.read(queue, Token { token, observer: Some(observer) }, offset, buf, len)
     }
 
     /// Writes the concatenation of `data` at `offset`. librbd copies the data first (see `rbd_disable_zero_copy_writes`
@@ -346,6 +401,27 @@ extern "C" fn complete_observed<F: FnOnce(bool)>(completion: sys::rbd_completion
     // SAFETY: `completion` is live during its callback.
     observer(unsafe { sys::rbd_aio_get_return_value(completion) } >= 0);
     complete(completion, op.cast());
+}
+
+/// Completion callback of [`Image::read_inspected`].
+extern "C" fn complete_inspected<F: FnOnce(FinishedRead)>(
+    completion: sys::rbd_completion_t,
+    arg: *mut c_void,
+) {
+    // SAFETY: `arg` is the box that was leaked for this completion, and `attach` chose this callback for its type.
+    // `completion` is live during its callback, and is released exactly once, here. `op` is the operation that was leaked
+    // for it, and librbd is done with that.
+    let (result, mut op, inspector) = unsafe {
+        let Inspected { op, inspector } = *Box::from_raw(arg.cast::<Inspected<F>>());
+        let result = sys::rbd_aio_get_return_value(completion);
+        sys::rbd_aio_release(completion);
+        (result, Box::from_raw(op), inspector)
+    };
+    match usize::try_from(result).ok().filter(|len| *len <= op.read_len()) {
+        Some(len) => inspector(FinishedRead { data: op.read_ptr(), op, len }),
+        // The queue reports a length beyond the buffer as an error.
+        None => op.end(result),
+    }
 }
 
 /// Completion callback of [`Image::zero`].

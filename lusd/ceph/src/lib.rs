@@ -76,7 +76,7 @@ pub use header::{ImageHeader, ParentLink, SnapshotEntry, SnapshotKind};
 pub use heap::{heap_bytes, limit_thread_caches, release_heap};
 pub use image::{Image, ImageUpdates, Layout, OpenMode};
 pub use image_options::ImageOptions;
-pub use io::{IO_MAX_BYTES, RANGE_MAX_BYTES, SubmitError, Token, WRITE_MAX_BUFFERS};
+pub use io::{FinishedRead, IO_MAX_BYTES, RANGE_MAX_BYTES, SubmitError, Token, WRITE_MAX_BUFFERS};
 pub use lusd_completion::{Completed, CompletionQueue, Errno, Mapped, OpBuffers, QueueWaiter};
 pub use migration::{Migration, MigrationState};
 pub use operation::{ReadOp, ReadReply, Snapshot, Stat, WriteOp};

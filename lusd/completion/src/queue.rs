@@ -261,6 +261,11 @@ impl Op {
         }
     }
 
+    /// The most bytes that a read may deliver.
+    pub fn read_len(&self) -> usize {
+        self.read_len
+    }
+
     /// Takes back the buffers of an operation that was not submitted.
     pub fn into_buffers(mut self) -> OpBuffers {
         std::mem::take(&mut self.buffers)

@@ -8,6 +8,7 @@ mod holes;
 mod listed_objects;
 pub mod native;
 mod object_ends;
+mod read;
 pub mod settings;
 mod stored_image;
 mod write_tracker;
@@ -16,8 +17,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use lusd_block::backend::{Backend, BackendError, BackendFuture, Primitive, Submitted, fully_mapped};
+use lusd_block::erase;
 use lusd_block::shard::ShardContext;
-use lusd_block::{buffer, erase};
 use lusd_ceph::{Errno, Image, Pool, Token};
 use lusd_scsi::Operation;
 use smallvec::{SmallVec, smallvec};
@@ -59,9 +60,7 @@ impl Backend for RbdBackend {
         let tracked = |observer: Option<_>| observer.map_or(token.into(), |it| Token::observed(token, it));
         let (image, queue) = (&self.image, &shard.queue);
         let result = match op {
-            Primitive::Read { offset, len } => {
-                image.read(queue, token, offset, buffer::with_capacity(len), len)
-            }
+            Primitive::Read { offset, len } => read::submit(image, &self.stored, queue, token, (offset, len)),
             Primitive::Write { offset, data } => {
                 let buffers: SmallVec<[Bytes; 2]> = smallvec![data];
                 image.write(queue, tracked(observer), offset, buffers)
@@ -94,8 +93,11 @@ impl Backend for RbdBackend {
     }
 
     fn extents(&self, offset: u64, len: u64) -> BackendFuture<Vec<(u64, u64)>> {
-        let image = self.image.clone();
-        Box::pin(async move { image.extents(offset, len).await.map_err(|error| error.errno()) })
+        let (image, fence) = (self.image.clone(), self.stored.check_fence());
+        Box::pin(async move {
+            let (extents, fence) = tokio::join!(image.extents(offset, len), fence);
+            fence.and(extents.map_err(|error| error.errno()))
+        })
     }
 
     fn set_metadata(&self, key: &'static str, value: Option<&'static str>) -> BackendFuture<()> {
