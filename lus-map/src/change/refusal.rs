@@ -163,7 +163,7 @@ pub enum Refusal {
     PortalNeedsUpgrade(Vec<DaemonId>),
     /// Some daemons are too old to read a map that uses this feature.
     #[error(
-        "{feature} need LUS {release} or later, and {} could not read a map that has them: upgrade first, or remove unused \
+        "{feature} need LUS {release} or later, and {} could not handle them: upgrade first, or remove unused \
          daemons with lus daemon rm",
         old_daemons(.daemons)
     )]
