@@ -7,8 +7,8 @@
 //!   replace the zeroes with the next write to the object. So after a deallocation, the OSDs are asked once about each object
 //!   that is not known to be listed. One that exists gets a short write of zeroes, which lists it, and a second deallocation.
 //!
-//! The first deallocation is submitted at once, and the later steps change nothing that librbd reads in the range. They
-//! are therefore harmless after an abort, while the range stays locked.
+//! The first deallocation is submitted at once. For a listed object the later steps change nothing, so they are harmless
+//! after an abort, while the range stays locked. Like any write, they uncover the rest of an unlisted object.
 
 use std::sync::Arc;
 
@@ -23,14 +23,22 @@ use crate::stored_image::StoredImage;
 
 /// The most objects that one deallocation asks about at a time: those of the longest UNMAP, at the default object size.
 const QUERIES_MAX: usize = 128;
-/// The length of the write that makes librbd list an object.
-const LISTING_WRITE_BYTES: u64 = 512;
+/// The length of the write that makes librbd list an object. It never grows the object, so a full pool accepts it.
+const LISTING_WRITE_BYTES: u64 = 1;
 
 /// An object, and the offset in the image of its first byte within a range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Part {
     object: u64,
     offset: u64,
+}
+
+impl Part {
+    fn offset_in_object(self, layout: Layout) -> u64 {
+        let Layout { object_size, stripe_unit, stripe_count } = layout;
+        let stripe = self.offset % (object_size * stripe_count) / (stripe_unit * stripe_count);
+        stripe * stripe_unit + self.offset % stripe_unit
+    }
 }
 
 /// Returns the objects of a range.
@@ -143,10 +151,7 @@ impl Deallocation {
         if existing.is_empty() {
             return Ok(());
         }
-        let list = |part: &Part| {
-            let len = LISTING_WRITE_BYTES.min(self.offset + self.len - part.offset);
-            self.image.zero(part.offset, len, true)
-        };
+        let list = |part: &Part| self.image.zero(part.offset, LISTING_WRITE_BYTES, true);
         let mut result = Ok(());
         for write in Vec::from_iter(existing.iter().map(list)) {
             result = result.and(async { write?.await }.await);
@@ -159,7 +164,7 @@ impl Deallocation {
         Ok(())
     }
 
-    /// Returns the suspects that exist, and records the others as verified.
+    /// Returns the suspects that reach into the range, and records those that do not exist as verified.
     async fn existing_suspects(&self) -> Result<Vec<Part>, Errno> {
         let mut existing = Vec::new();
         if self.suspects.is_empty() {
@@ -174,16 +179,16 @@ impl Deallocation {
         let verified = self.verified(description.objects.end);
         for batch in self.suspects.chunks(QUERIES_MAX) {
             let query = |&part: &Part| {
-                let exists = description.clone().exists(part.object);
-                async move { (part, exists.await) }
+                let size = description.clone().size_of(part.object);
+                async move { (part, size.await) }
             };
             let mut queries = JoinSet::from_iter(batch.iter().map(query));
             while let Some(reply) = queries.join_next().await {
-                let (part, exists) = reply.map_err(|_| Errno::ECANCELED)?;
-                if exists.map_err(|error| error.errno())? {
-                    existing.push(part);
-                } else {
-                    verified.objects.insert(part.object);
+                let (part, size) = reply.map_err(|_| Errno::ECANCELED)?;
+                match size.map_err(|error| error.errno())? {
+                    None => verified.objects.insert(part.object),
+                    Some(size) if size > part.offset_in_object(self.image.layout()) => existing.push(part),
+                    Some(_) => {}
                 }
             }
         }

@@ -48,9 +48,9 @@ async fn is_hole(image: &StoredImage, offset: u64, len: u64, header_changes: u64
     {
         return false;
     }
-    let mut queries = JoinSet::from_iter(objects.map(|object| description.clone().exists(object)));
+    let mut queries = JoinSet::from_iter(objects.map(|object| description.clone().size_of(object)));
     while let Some(reply) = queries.join_next().await {
-        if !matches!(reply, Ok(Ok(false))) {
+        if !matches!(reply, Ok(Ok(None))) {
             return false;
         }
     }

@@ -41,7 +41,7 @@ impl RbdBackend {
     /// owner.
     pub fn new(image: Image, pool: Pool, native: Option<NativeClient>) -> Self {
         let stored = StoredImage::new(pool.clone(), image.id().to_owned());
-        let native = native.map(|client| NativeReads::new(client, pool, image.clone()));
+        let native = native.map(|client| NativeReads::new(client, pool, image.clone(), stored.clone()));
         Self { image, native, deallocator: Deallocator::new(stored.clone()), stored }
     }
 
@@ -60,7 +60,9 @@ impl Backend for RbdBackend {
         let tracked = |observer: Option<_>| observer.map_or(token.into(), |it| Token::observed(token, it));
         let (image, queue) = (&self.image, &shard.queue);
         let result = match op {
-            Primitive::Read { offset, len } => read::submit(image, &self.stored, queue, token, (offset, len)),
+            Primitive::Read { offset, len } => {
+                read::submit(image, &self.stored, queue, token, (offset, len), ())
+            }
             Primitive::Write { offset, data } => {
                 let buffers: SmallVec<[Bytes; 2]> = smallvec![data];
                 image.write(queue, tracked(observer), offset, buffers)

@@ -15,9 +15,8 @@ use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
 use lusd_block::backend::Primitive;
-use lusd_block::buffer;
 use lusd_block::shard::ShardContext;
-use lusd_ceph::{Cluster, Features, Image, ImageHeader, ImageOptions, Pool, Token};
+use lusd_ceph::{Cluster, Features, Image, ImageHeader, ImageOptions, Pool};
 use lusd_completion::CompletionQueue;
 use lusd_native::{Client, ObjectRead, Reason, Request, Requester, Service, SettingsSource};
 use tokio::sync::Notify;
@@ -27,7 +26,9 @@ use tracing::{Instrument, debug, info};
 use crate::data_objects::{DataObjects, is_plain, object_name};
 use crate::listed_objects::ListedObjects;
 use crate::object_ends::ObjectEnds;
+use crate::read;
 use crate::settings::LibradosSettings;
+use crate::stored_image::StoredImage;
 use crate::write_tracker::{Change, WriteTracker};
 
 /// Delay before a failed check is repeated.
@@ -59,6 +60,7 @@ pub struct NativeReads {
 struct Shared {
     client: NativeClient,
     image: Image,
+    stored: Arc<StoredImage>,
     checked: ArcSwapOption<CheckedImage>,
     /// True from the request for a check until its result is stored.
     is_checking: AtomicBool,
@@ -70,6 +72,7 @@ struct Shared {
 /// The result of a check. It is valid until the header changes.
 struct CheckedImage {
     image: Image,
+    stored: Arc<StoredImage>,
     /// The value of [`Image::header_changes`] before the header was read.
     header_changes: u64,
     /// The reason why no read of this image is native, if there is one.
@@ -86,13 +89,14 @@ struct CheckedImage {
 impl NativeReads {
     /// Prepares native reads of `image`, which is in `pool`. The caller must hold the exclusive lock, and must have
     /// fenced the previous owner. The checks run on the caller's runtime.
-    pub fn new(client: NativeClient, pool: Pool, image: Image) -> Self {
+    pub(crate) fn new(client: NativeClient, pool: Pool, image: Image, stored: Arc<StoredImage>) -> Self {
         let check_wanted = Arc::<Notify>::default();
         let shared = Arc::new(Shared {
             writes: WriteTracker::new(client.service.clone()),
             has_check_failed: AtomicBool::new(false),
             client,
             image,
+            stored,
             checked: ArcSwapOption::empty(),
             is_checking: AtomicBool::new(false),
             check_wanted: check_wanted.clone(),
@@ -196,11 +200,21 @@ impl CheckedImage {
         }
     }
 
-    /// Returns false if librbd refused the read, which has then completed with an error.
-    fn read_with_librbd(&self, queue: &Arc<CompletionQueue>, request: &Request, token: Token) -> bool {
-        let &Request { offset, len, .. } = request;
-        let submitted = self.image.read(queue, token, offset, buffer::with_capacity(len), len);
-        submitted.inspect_err(|refused| queue.complete(request.token, Err(refused.errno))).is_ok()
+    /// `guard` is dropped when librbd has finished or refused the read.
+    fn read_with_librbd(&self, queue: &Arc<CompletionQueue>, request: &Request, guard: impl Send + 'static) {
+        let &Request { token, offset, len, .. } = request;
+        if let Err(refused) = read::submit(&self.image, &self.stored, queue, token, (offset, len), guard) {
+            queue.complete(token, Err(refused.errno));
+        }
+    }
+}
+
+/// Sets its flag when it is dropped.
+struct SetOnDrop(Arc<AtomicBool>);
+
+impl Drop for SetOnDrop {
+    fn drop(&mut self) {
+        self.0.store(true, Relaxed);
     }
 }
 
@@ -209,15 +223,11 @@ impl Requester for CheckedImage {
         if reason == Reason::ObjectNotFound {
             self.ends.note_not_found(request.offset);
         }
-        self.read_with_librbd(queue, request, request.token.into());
+        self.read_with_librbd(queue, request, ());
     }
 
     fn duplicate(&self, queue: &Arc<CompletionQueue>, request: &Request, is_complete: Arc<AtomicBool>) {
-        let observer = is_complete.clone();
-        let token = Token::observed(request.token, move |_| observer.store(true, Relaxed));
-        if !self.read_with_librbd(queue, request, token) {
-            is_complete.store(true, Relaxed);
-        }
+        self.read_with_librbd(queue, request, SetOnDrop(is_complete));
     }
 
     fn note_end(&self, offset: u64) {
@@ -304,6 +314,7 @@ async fn run_checks(shared: Weak<Shared>, pool: Pool, wanted: Arc<Notify>) {
         let Some(shared) = shared.upgrade() else { return };
         shared.checked.store(Some(Arc::new(CheckedImage {
             image: shared.image.clone(),
+            stored: shared.stored.clone(),
             header_changes,
             obstacle,
             min_epoch,

@@ -1,35 +1,43 @@
-//! Reads through librbd, so that a fenced owner cannot return old zeroes.
+//! Reads through librbd, so that a fenced owner cannot return old data.
 //!
 //! librbd returns zeroes for each object that its object map calls absent, without asking an OSD. The map of a fenced owner
 //! lacks the objects that the next owner has created. A read that has only zeroes from some object therefore completes only
-//! after a [check of the fence](StoredImage::check_fence). All other data comes from an OSD, which rejects a fenced client.
+//! after a [check of the fence](StoredImage::check_fence). All other data comes from the OSD at which the next owner would
+//! have changed it, and which therefore rejects a fenced client. That does not hold for a parent's data, so each read of a
+//! clone has such a check beside it.
 
 use std::sync::Arc;
 
 use lusd_block::buffer;
-use lusd_ceph::{FinishedRead, Image, SubmitError};
+use lusd_ceph::{Errno, FinishedRead, Image, SubmitError};
 use lusd_completion::CompletionQueue;
 use lusd_sam::is_zero;
 use tokio::runtime::Handle;
 
 use crate::stored_image::StoredImage;
 
-/// Submits a read, which completes on `queue`. Call it inside a tokio runtime.
+/// Submits a read, which completes on `queue`. `guard` is dropped when librbd is done with the read. Call the function inside
+/// a tokio runtime.
 pub(crate) fn submit(
     image: &Image,
     stored: &Arc<StoredImage>,
     queue: &Arc<CompletionQueue>,
     token: u64,
     (offset, len): (u64, usize),
+    guard: impl Send + 'static,
 ) -> Result<(), SubmitError> {
     let (stored, runtime, stripe_unit) = (stored.clone(), Handle::current(), image.layout().stripe_unit);
+    let beside = stored.may_have_parent(image.header_changes()).then(|| runtime.spawn(stored.check_fence()));
     image.read_inspected(
         queue,
         token,
         (offset, len),
         buffer::with_capacity(len),
         move |read: FinishedRead| {
-            if may_have_hole(read.data(), offset, stripe_unit) {
+            drop(guard);
+            if let Some(fence) = beside {
+                runtime.spawn(async move { read.complete(fence.await.unwrap_or(Err(Errno::ECANCELED))) });
+            } else if may_have_hole(read.data(), offset, stripe_unit) {
                 let fence = stored.check_fence();
                 runtime.spawn(async move { read.complete(fence.await) });
             } else {
