@@ -6,6 +6,7 @@ use std::time::Duration;
 use lus_map::change::lu;
 use lus_map::change::operation::{Begin, begin};
 use lus_map::operation::{Observed, Operation};
+use lus_map::record::HANDOVER_TIMEOUT;
 use lusd_scsi::AccessState;
 use lusd_tasks::forward::OWNER_LOOKUP_TIMEOUT;
 use tokio::time::{sleep, timeout};
@@ -96,6 +97,24 @@ impl Handover {
         sleep(time).await;
         assert_eq!(self.access().await, AccessState::Serving);
         assert_eq!(self.world.sim.violation().map(|violation| violation.to_string()), None);
+    }
+}
+
+#[tokio::test(flavor = "local", start_paused = true)]
+async fn new_owner_fences_a_live_daemon_that_is_slow_to_unlock_only_after_the_handover_timeout() {
+    for unlocks in [true, false] {
+        let mut handover = Handover::start(None).await;
+        let map = handover.world.map();
+        let old_owner = map.daemons().find(|daemon| daemon.id != handover.owner.me.id).expect("two daemons");
+        handover.locker = old_owner.data_addrs.first().expect("a data client").to_string();
+        handover.world.rados.state().images[0].lock.as_mut().expect("a lock").addr = handover.locker.clone();
+        sleep(HANDOVER_TIMEOUT - 2 * SECOND).await;
+        assert!(handover.has_lock() && !handover.is_fenced());
+        if unlocks {
+            handover.unlock();
+        }
+        sleep(10 * SECOND).await;
+        assert_eq!((handover.access().await, handover.is_fenced()), (AccessState::Serving, !unlocks));
     }
 }
 

@@ -43,7 +43,7 @@ const FENCE_POLL: Duration = Duration::from_millis(10);
 /// After fencing an LU's previous owner, a takeover waits for the pool's other busy LUs to open their images. The wait ends
 /// at most this long after the takeover began. The monitors may need that long to commit the fence anyway.
 const BATCH_WINDOW: Duration = Duration::from_secs(1);
-/// After giving up an LU, the previous owner may keep the image's exclusive lock this long. It is then fenced.
+/// A short `lus` command may keep the image's exclusive lock this long. It is then fenced.
 const UNLOCK_TIMEOUT: Duration = Duration::from_secs(1);
 /// Poll interval while waiting for the previous owner to release the exclusive lock.
 const UNLOCK_POLL: Duration = Duration::from_millis(10);
@@ -55,6 +55,11 @@ const FOREIGN_LOCK_TIMEOUT: Duration = lusd_tasks::forward::OWNER_LOOKUP_TIMEOUT
 const FOREIGN_POLL: Duration = Duration::from_millis(50);
 /// Timeout for checking, before an RBD clone is served, that its chain of parents has not changed since it was opened.
 const INSPECT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Returns whether `addr` is a data client of a daemon that is up.
+fn is_daemon_up(map: &lus_map::LusMap, addr: &ClientAddr) -> bool {
+    map.daemons().any(|daemon| daemon.state.is_up() && daemon.data_addrs.contains(addr))
+}
 
 /// An LU that this daemon has acquired.
 pub(super) struct Held {
@@ -348,7 +353,7 @@ impl Attempt<'_> {
                 self.facts.note_standing(standing);
             }
             Step::AwaitUnlock(locker) => {
-                if !self.await_unlock(&locker, UNLOCK_POLL).await? {
+                if !self.await_leaving(&locker).await? {
                     warn!(client = %locker.client, "the exclusive lock was not released in time; fencing its holder");
                     self.facts.unlock_overdue = true;
                 }
@@ -574,6 +579,22 @@ impl Attempt<'_> {
         }
     }
 
+    /// Waits for a holder that is about to release the lock, and returns whether it has. A daemon that is up gets
+    /// [`HANDOVER_TIMEOUT`]: under overload its unlock is slow, and a fence would end all LUs of its client.
+    async fn await_leaving(&mut self, locker: &LockHolder) -> Result<bool, AcquireError> {
+        let (end, mut poll) = (Instant::now() + HANDOVER_TIMEOUT, UNLOCK_POLL);
+        while !self.await_unlock(locker, poll).await? {
+            let is_up =
+                locker.addr.as_ref().is_some_and(|addr| is_daemon_up(&self.shared.maps.borrow(), addr));
+            if !is_up || Instant::now() >= end {
+                return Ok(false);
+            }
+            // The image may hang, so the pool's other LUs must not wait for it.
+            (self.admission, poll) = (Admission::default(), SLOW_POLL);
+        }
+        Ok(true)
+    }
+
     /// Waits up to [`UNLOCK_TIMEOUT`] for `locker` to release the lock. Returns whether it has.
     async fn await_unlock(&mut self, locker: &LockHolder, poll: Duration) -> Result<bool, AcquireError> {
         let end = Instant::now() + UNLOCK_TIMEOUT;
@@ -626,8 +647,7 @@ impl Attempt<'_> {
         let running = lu.and_then(|lu| lu.operations.iter().find(|running| running.by == *addr));
         let is_short = running.is_some_and(|running| running.kind().is_some_and(|kind| !kind.is_long()));
         let abandoned = abandoned || (!is_short && lu.is_some_and(|lu| lu.has_command(addr)));
-        let leaving =
-            is_short || map.daemons().any(|daemon| daemon.state.is_up() && daemon.data_addrs.contains(addr));
+        let leaving = is_short || is_daemon_up(&map, addr);
         Ok(match () {
             () if abandoned => LockerStatus::Abandoned,
             () if leaving => LockerStatus::Leaving,
