@@ -1,7 +1,7 @@
 //! Aims barriers at waiting commands. In each round, a victim sends a burst that has to wait, a barrier ends it, the victim
 //! regains access, and the other host uses the same blocks.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::Mutex;
@@ -262,8 +262,11 @@ impl Round {
                 Kind::ReadOnly => Some(status::WRITE_PROTECTED).filter(|_| op != Op::Read),
                 Kind::RemoveHost | Kind::AddressRule => None,
             };
-            let loses_source =
-                matches!(op, Op::Copy { .. }) && matches!(self.kind, Kind::Detach | Kind::Remap);
+            // After a reuse of its ID, a queue rejects a source until it has carried a command for that disk.
+            let is_reused =
+                self.world.has_remapped.get() && !matches!(op, Op::Copy { disk: from, .. } if from == disk);
+            let loses_source = matches!(op, Op::Copy { .. })
+                && (is_reused || matches!(self.kind, Kind::Detach | Kind::Remap));
             let expected = [Some(status::SUCCESS), refusal, loses_source.then_some(status::INVALID_FIELD)];
             self.spawn(async move |world| {
                 let is_needless =
@@ -393,8 +396,13 @@ fn run(seed: u64, preempt_action: u32, coverage: &Coverage) -> Result<(), String
     let disks = simulate(seed, async |cluster: Rc<Cluster>| {
         let (sim, hosts) = (cluster.sim.clone(), [0, 1].map(|host| Multipath::new(&cluster, host)));
         cluster.hand_over(1, sim.index(DAEMONS), 0).await;
-        let world =
-            Rc::new(World { cluster, hosts, history: RefCell::default(), preferred: Default::default() });
+        let world = Rc::new(World {
+            cluster,
+            hosts,
+            history: RefCell::default(),
+            preferred: Default::default(),
+            has_remapped: Cell::new(false),
+        });
         let first = sim.index(Kind::ALL.len());
         for index in (0..Kind::ALL.len()).map(|round| (first + round) % Kind::ALL.len()) {
             let mut waits = vec![Wait::ALL[(seed as usize + 3 * index) % Wait::ALL.len()]];
@@ -413,6 +421,7 @@ fn run(seed: u64, preempt_action: u32, coverage: &Coverage) -> Result<(), String
                 tasks: Vec::new(),
             };
             round.run(coverage).await;
+            world.has_remapped.set(world.has_remapped.get() || kind == Kind::Remap);
         }
         history = world.history.take();
     })?;

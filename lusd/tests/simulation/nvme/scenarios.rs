@@ -8,6 +8,7 @@ use tokio::time::timeout;
 
 use super::cluster::{Cluster, simulate};
 use super::command::{Command, Op, reservation, reserve};
+use super::disk::DISKS;
 use super::host::Path;
 use super::{hold, sleep_ms};
 use crate::iscsi::network::Impairment;
@@ -262,7 +263,7 @@ fn forwarding_controller_survives_the_owners_death_and_only_a_plain_write_is_res
             sleep_ms(20).await;
             scene.cluster.kill(0);
             sleep_ms(500).await;
-            scene.cluster.take_over(0, successor);
+            (0..DISKS).for_each(|disk| scene.cluster.take_over(disk, successor));
             // The steps of a copy are plain reads and writes.
             assert_eq!(first.await, [Op::Write(1), Op::COPY].contains(&scene.x.op));
             scene.a.execute(&[scene.x, scene.y]).await;

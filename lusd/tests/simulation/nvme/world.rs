@@ -19,6 +19,8 @@ pub(super) struct World {
     pub(super) history: RefCell<History>,
     /// The path that each host uses until a command fails there.
     pub(super) preferred: [Cell<usize>; 2],
+    /// Whether a namespace ID has passed to another disk.
+    pub(super) has_remapped: Cell<bool>,
 }
 
 impl World {
