@@ -145,7 +145,10 @@ impl Tasks {
         if self.slot(task).is_err() {
             return Some(Fault::LogicalUnitNotSupported);
         }
-        if self.luns.is_protected(task.lun) && lusd_scsi::writes_medium(&task.cdb) {
+        // A write for another daemon's LU is not checked on arrival, so it may date from before access was restored.
+        let is_protected = self.luns.is_protected(task.lun)
+            || (task.plan.is_none() && self.luns.is_granted_after(task.lun, task.received));
+        if is_protected && lusd_scsi::writes_medium(&task.cdb) {
             return Some(if task.unit.is_withdrawn() { Fault::OutOfService } else { Fault::WriteProtected });
         }
         // A copy's other LUs are known only where it runs.

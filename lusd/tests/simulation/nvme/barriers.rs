@@ -443,6 +443,12 @@ fn no_command_outlives_a_barrier() {
     );
 }
 
+/// With this seed, a write reaches a forwarder during read-only access, and waits there until access is back.
+#[test]
+fn write_that_arrives_while_its_host_is_read_only_never_starts() {
+    assert_eq!(run(28, reservation::PREEMPT_AND_ABORT, &Coverage::default()), Ok(()));
+}
+
 #[test]
 fn oracle_detects_that_a_preempt_without_abort_is_no_barrier() {
     let is_detected = |seed| {
