@@ -108,7 +108,7 @@ pub struct Throttle {
 #[derive(Debug)]
 struct HostTurn {
     name: Box<str>,
-    /// The same count for each direction's limits. An account that only reads takes no part of the turn for writes.
+    /// The count for each direction's limits. An account that only reads takes no part of the turn for writes.
     directions: [Arc<()>; 2],
 }
 

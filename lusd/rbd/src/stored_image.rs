@@ -14,7 +14,7 @@ use crate::data_objects::{DataObjects, is_plain, object_name};
 /// header's OSD does not grow with the rate of reads.
 const PROBES_MAX: usize = 2;
 
-/// What follows from an image's header.
+/// The properties of an image that follow from its header.
 pub(crate) struct Description {
     /// The value of [`Image::header_changes`] before the header was read.
     header_changes: u64,
