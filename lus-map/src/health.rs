@@ -202,7 +202,7 @@ fn flag_set(map: &LusMap) -> Option<HealthCheck> {
     let set: Vec<&str> = map.meta().flags.iter().map(String::as_str).collect();
     let summary = format!("{} flag(s) set", set.join(","));
     let help = |name: &&str| match name.parse::<Flag>() {
-        Ok(flag) => format!("{flag}: {}", flag.help()),
+        Ok(flag) => format!("{flag}: {}; to clear the flag, run: lus unset {flag}", flag.help()),
         Err(_) if upgrade::level_of(name).is_some() => {
             format!(
                 "{name}: new features are disabled so that daemons can be downgraded; when done, run: lus upgrade finish"

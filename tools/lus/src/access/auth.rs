@@ -443,7 +443,7 @@ fn show(chap: &Chap) -> Reply {
     let json = json!({
         "name": name, "secret": secret, "mutual_name": own_name, "mutual_secret": own_secret
     });
-    Reply::data(plain, json)
+    Reply::data(plain, json).note("each secret follows its name, and is printed only once")
 }
 
 /// Generates a random CHAP secret.

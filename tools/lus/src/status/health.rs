@@ -235,7 +235,7 @@ mod tests {
              not answer\n\
              [WRN] LUS_FLAG_SET: nomove flag(s) set\n    \
              nomove: logical units and portals are not moved automatically: no failback, no balancing; failover, \
-             drains and manual moves still work\n\
+             drains and manual moves still work; to clear the flag, run: lus unset nomove\n\
              [ERR] LUS_LU_NOT_SERVED: 1 logical unit is not served by its owner\n    \
              rbd/4 is placed on lus.a, but no daemon has held it since it was released\n\
              [ERR] LUS_FOREIGN_HOLDER: 1 logical unit is locked by a non-LUS client\n    \
