@@ -13,6 +13,7 @@ use lusd_scsi::Fault;
 use super::context::TaskContext;
 use super::state::Tasks;
 use super::task::{End, Intake, State, Task};
+use crate::refusal::Refusal;
 
 impl Tasks {
     /// Aborts the tasks that `is_affected` selects, without responses. Returns those that have not ended yet.
@@ -95,12 +96,16 @@ impl Tasks {
         for tag in self.table.select(|_, _| true) {
             let Some((task, state)) = self.table.get(tag) else { continue };
             let end = match state {
-                State::Waiting(..) => {
-                    self.lost_access(task).map(End::from).or_else(|| self.check_barriers(task).err())
-                }
+                State::Waiting(..) => self
+                    .lost_access(task)
+                    .map(End::from)
+                    .or_else(|| self.predates_access(task).then(|| Refusal::Remapped.into()))
+                    .or_else(|| self.check_barriers(task).err()),
                 // The LU's owner enforces its own barriers.
                 State::Forwarded => {
-                    if let Some((fault, attempt)) = self.lost_access(task).zip(task.attempt.as_ref())
+                    let earlier_fault = self.predates_access(task).then_some(Fault::WriteProtected);
+                    if let Some(fault) = self.lost_access(task).or(earlier_fault)
+                        && let Some(attempt) = &task.attempt
                         && !attempt.cancel.is_cancelled()
                     {
                         attempt.cancel(Some(fault));
@@ -145,14 +150,19 @@ impl Tasks {
         if self.slot(task).is_err() {
             return Some(Fault::LogicalUnitNotSupported);
         }
-        // A write for another daemon's LU is not checked on arrival, so it may date from before access was restored.
-        let is_protected = self.luns.is_protected(task.lun)
-            || (task.plan.is_none() && self.luns.is_granted_after(task.lun, task.received));
-        if is_protected && lusd_scsi::writes_medium(&task.cdb) {
+        if self.luns.is_protected(task.lun) && lusd_scsi::writes_medium(&task.cdb) {
             return Some(if task.unit.is_withdrawn() { Fault::OutOfService } else { Fault::WriteProtected });
         }
         // A copy's other LUs are known only where it runs.
         (task.is_copy() && self.luns.is_revoked_since(task.received)).then_some(Fault::CopyAborted)
+    }
+
+    /// Returns true if a write or a copy for another daemon's LU arrived before its LUN became writable. A forwarder does not
+    /// check that on arrival. The host must be able to repeat the command, since it may have known of the change earlier.
+    fn predates_access(&self, task: &Task) -> bool {
+        task.plan.is_none()
+            && self.luns.is_granted_after(task.lun, task.received)
+            && (lusd_scsi::writes_medium(&task.cdb) || task.is_copy())
     }
 
     /// Returns the error for a running copy that may no longer write to one of its LUs. A step that is on its way to

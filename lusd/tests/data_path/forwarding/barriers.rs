@@ -4,11 +4,12 @@ use lusd_tasks::refusal::Refusal;
 
 use super::{Cluster, drain_sense_codes, write};
 use crate::clock;
+use crate::copy::copy;
 use crate::gateway::{OTHER_HOST, limits};
 use crate::initiator::{Command, Initiator, op, pattern, tmf};
 use crate::management::{REJECTED, TASK_ABORTED};
 use crate::reservations::{
-    PREEMPT_AND_ABORT, REGISTER, REGISTRANTS_ONLY, RESERVE, block_reservation_task, pr_out,
+    PREEMPT_AND_ABORT, REGISTER, REGISTRANTS_ONLY, RESERVE, block_reservation_task, pr_out, submit_until_r2t,
 };
 
 const WRITES: u32 = 4;
@@ -41,6 +42,18 @@ fn assert_waiting_writes_end(
     assert!(reader.run(&Command::read(0, WRITES as u16 * 8)).good().data.iter().all(|byte| *byte == 0));
     drain_sense_codes(host);
     host.run(&write(0, 9)).good();
+}
+
+/// Changes the disk's restrictions at each daemon, and waits until its connections enforce them. No command
+/// arrives at the time of the change.
+fn restrict(cluster: &Cluster, read_only: bool, is_withdrawn: bool) {
+    clock::pass(clock::STEP);
+    for (unit, gateway) in cluster.units.iter().zip(&cluster.gateways) {
+        assert!(unit.restrict(read_only, is_withdrawn));
+        gateway.service.block.note_change();
+        gateway.runtime.block_on(gateway.service.tasks.until_view_enforced());
+    }
+    clock::pass(clock::STEP);
 }
 
 #[test]
@@ -81,14 +94,38 @@ fn waiting_writes_end_if_their_disk_was_read_only_or_out_of_service_meanwhile() 
         let mut host = cluster.gateways[path].session();
         assert_waiting_writes_end(&cluster, &mut host, |_| {
             for is_on in [true, false] {
-                for (unit, gateway) in cluster.units.iter().zip(&cluster.gateways) {
-                    assert!(unit.restrict(is_on && !is_withdrawn, is_on && is_withdrawn));
-                    gateway.service.block.note_change();
-                    gateway.runtime.block_on(gateway.service.tasks.until_view_enforced());
-                }
+                restrict(&cluster, is_on && !is_withdrawn, is_on && is_withdrawn);
             }
         });
     }
+}
+
+#[test]
+fn writes_that_reach_a_forwarder_without_access_get_busy_when_it_is_back() {
+    for is_withdrawn in [false, true] {
+        let cluster = Cluster::start(&limits());
+        let mut host = cluster.gateways[1].session();
+        restrict(&cluster, !is_withdrawn, is_withdrawn);
+        assert_waiting_writes_end(&cluster, &mut host, |_| restrict(&cluster, false, false));
+        assert_eq!(cluster.gateways[1].service.tasks.refusals.count(Refusal::Remapped), u64::from(WRITES));
+    }
+}
+
+#[test]
+fn copy_that_reaches_a_forwarder_without_access_does_not_start_when_it_is_back() {
+    let cluster = Cluster::start(&limits());
+    let mut host = cluster.gateways[1].session();
+    host.run(&write(0, 1)).good();
+    restrict(&cluster, true, false);
+    let command = copy(&[&cluster.units[1], &cluster.units[1]], &[(8, 0, 8)]).immediate(0);
+    let r2t = submit_until_r2t(&mut host, &command);
+    restrict(&cluster, false, false);
+    drain_sense_codes(&mut host);
+    host.answer_r2t(&r2t);
+    assert_ne!(host.answer(r2t.tag()).status, 0);
+    assert_eq!(host.run(&Command::read(8, 8)).good().data, [0; 4096]);
+    host.answers_r2t = true;
+    host.run(&command).good();
 }
 
 #[test]
