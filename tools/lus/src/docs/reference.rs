@@ -178,11 +178,53 @@ fn health() -> String {
         let _ = writeln!(
             text,
             "\n## {code}\n\n* Severity: {severity}.\n* Cause: {}.\n* Remedy: {}.",
-            code.cause(),
-            code.remedy()
+            mark_commands(code.cause()),
+            mark_commands(code.remedy())
         );
     }
     text
+}
+
+/// Formats the commands in a sentence as Markdown code. A command continues with subcommands, options and placeholders.
+fn mark_commands(sentence: &str) -> String {
+    /// The words of Ceph's commands, and literal arguments of `lus`.
+    const LITERALS: &str = "blocklist config detail health image info ls nofailover osd pool remove rm";
+    let (root, mut marked, mut rest) = (command(), Vec::new(), sentence.split(' ').peekable());
+    while let Some(first) = rest.next() {
+        let (mut words, mut level, mut punctuation) =
+            (vec![first], Some(&root).filter(|_| first == "lus"), "");
+        while let Some(next) = rest.peek().filter(|_| ["lus", "ceph", "rbd"].contains(&first)) {
+            let word = next.trim_end_matches([',', ';', ':', '.', ')']);
+            let subcommand = level.and_then(|it| it.find_subcommand(word));
+            let is_argument =
+                word.starts_with('-') || word.chars().all(|it| it.is_ascii_uppercase() || it == '/');
+            if subcommand.is_none() && !is_argument && !LITERALS.split(' ').any(|it| it == word) {
+                break;
+            }
+            (level, punctuation) = (subcommand, &next[word.len()..]);
+            words.push(word);
+            rest.next();
+            if !punctuation.is_empty() {
+                break;
+            }
+        }
+        marked.push(if words.len() > 1 {
+            format!("`{}`{punctuation}", words.join(" "))
+        } else {
+            first.to_owned()
+        });
+    }
+    marked.join(" ")
+}
+
+#[test]
+fn commands_in_a_remedy_are_formatted_as_code() {
+    assert_eq!(
+        mark_commands(
+            "a lus command died: run lus daemon auth ID -o - and lus lu rm LU, or ceph health detail for more"
+        ),
+        "a lus command died: run `lus daemon auth ID -o -` and `lus lu rm LU`, or `ceph health detail` for more"
+    );
 }
 
 const HEALTH_HEAD: &str = "\
