@@ -8,6 +8,8 @@ from typing import Protocol, TypeVar
 LANES = 3
 # The checks of --full wait even more, for timeouts and health reports.
 LANES_FULL = 5
+# CPU-bound steps that may run at the same time. With more of them on two cores, emulated machines miss their own timeouts.
+LANES_CPU_BOUND = 2
 
 
 class Scheduled(Protocol):
@@ -18,6 +20,8 @@ class Scheduled(Protocol):
     beside: bool
     # True for a step that only computes, at the lowest priority. It takes no lane, and goes on beside steps that run alone.
     background: bool
+    # True for a step that keeps a core busy and has time limits, such as one with an emulated machine.
+    cpu_bound: bool
     # Steps that must have ended first. Names that are not part of the run are ignored.
     after: tuple[str, ...]
     # Like `after`, but these steps must also pass.
@@ -36,12 +40,14 @@ def next_step(steps: Sequence[Scheduled], running: set[int], ended: set[int], la
         if unfinished.isdisjoint((*steps[index].after, *steps[index].needs)):
             return index
     running, ended = running - background, ended | background
+    is_cpu_full = sum(steps[index].cpu_bound for index in running) >= LANES_CPU_BOUND
     for index, step in enumerate(steps):
         if index in ended:
             continue
         if not step.beside:
             return index if not running and ended >= set(range(index)) else None
-        if index not in running and len(running) < lanes and unfinished.isdisjoint((*step.after, *step.needs)):
+        has_lane = len(running) < lanes and not (step.cpu_bound and is_cpu_full)
+        if index not in running and has_lane and unfinished.isdisjoint((*step.after, *step.needs)):
             return index
     return None
 

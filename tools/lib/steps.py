@@ -53,6 +53,7 @@ class Step:
     after: tuple[str, ...] = ()
     needs: tuple[str, ...] = ()
     background: bool = False
+    cpu_bound: bool = False
 
 
 class Context:

@@ -205,6 +205,12 @@ class Schedule(unittest.TestCase):
         self.assertEqual(schedule.next_step(plan, {1}, {0}, lanes=1), 2)
         self.assertEqual(schedule.next_step(plan, {1}, {0, 2}), 3)
 
+    def test_a_third_cpu_bound_step_waits_and_is_overtaken(self):
+        plan = [*(Step(name, None, beside=True, cpu_bound=True) for name in "abc"), Step("waits", None, beside=True)]
+        self.assertEqual(schedule.next_step(plan, {0, 1}, set(), lanes=5), 3)
+        self.assertIsNone(schedule.next_step(plan, {0, 1, 3}, set(), lanes=5))
+        self.assertEqual(schedule.next_step(plan, {1, 3}, {0}, lanes=5), 2)
+
     def test_a_background_step_has_the_lowest_priority(self):
         step = Step("a", lambda context: steps.run_command(context, ["sh", "-c", '[ "$(nice)" = 19 ]'], os.environ, 600), background=True)
         self.assertEqual(self.run_all([step])[0], 0)

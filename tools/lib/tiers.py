@@ -206,6 +206,7 @@ class Tiers:
         load = self._command("nice", self._cargo, "build", "--locked", "--release", "-p", "lus-load", limit=LIMIT_CARGO)
         last_release = self._command("nice", QA / "lib" / "build-released", LAST_RELEASE_COMMIT, limit=LIMIT_CARGO)
         upgrade = self._suite("suite upgrade", "upgrade", "--filter", f"from/{LAST_RELEASE}", *_fragment("upgrade", "short"))
+        jobs = [self._suite(f"suite {name}", name.split()[0], "--filter", job, *_fragment(name, fragment)) for name, (job, fragment) in FULL_JOBS.items()]
 
         def attach_cycles(context: Context) -> Outcome:
             outcome = self._tests.run(context, lambda program: program.name == "lus_map", ["many_attach_cycles"], {"LUS_ATTACH_CYCLES": "100000"}, LIMIT_SUITE)
@@ -223,7 +224,7 @@ class Tiers:
             # A fuzz target fails if one input takes too long, so it cannot run at the lowest priority.
             *(Step(name, run, beside=True, after=needs, background=name != "fuzz") for name, run in computing.items()),
             # The long steps start first, so that none is left to wait for at the end.
-            *(self._suite(f"suite {name}", name.split()[0], "--filter", job, *_fragment(name, fragment)) for name, (job, fragment) in FULL_JOBS.items()),
+            *(dataclasses.replace(job, cpu_bound=True) for job in jobs),
             Step(BUILD_LAST_RELEASE, last_release, beside=True, after=needs),
             dataclasses.replace(upgrade, needs=(*needs, BUILD_LAST_RELEASE)),
             Step("build lus-load", load, beside=True, after=needs),
