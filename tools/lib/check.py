@@ -23,12 +23,12 @@ PROGRAM = "tools/check"
 SELECTION = ("only", "quick", "changed", "full", "weekly", "soak", "ci")
 # What a run says at its start, by its tier.
 USUAL_TIME = {
-    "gate": "less than 18 min after the demo",
-    "quick": "less than 18 min after the demo",
-    "ci": "18 min after the demo, and up to 26 min from a clean clone",
-    "changed": "between the 18 min of --ci and the 75 min of --full",
-    "full": "75 min, plus the first builds",
-    "weekly": "longer than the 75 min of --full",
+    "gate": "up to 11 min after the demo",
+    "quick": "less than 11 min after the demo",
+    "ci": "up to 30 min from a clean clone",
+    "changed": "between the 30 min of --ci and the 2.5 h of --full",
+    "full": "up to 2.5 h, plus the first builds",
+    "weekly": "longer than the 2.5 h of --full",
     "soak": "many hours",
 }
 
