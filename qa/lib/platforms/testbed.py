@@ -77,7 +77,9 @@ class Testbed:
     def login(self) -> None:
         """Logs in to each daemon's own portal."""
         portal = self.daemons.portal(self.daemons.ids()[0])
-        self.host.do(f"iscsiadm -m discovery -t sendtargets -p {portal}; iscsiadm -m node -T {self.target} --login; udevadm settle")
+        self.host.do(f"iscsiadm -m discovery -t sendtargets -p {portal}; iscsiadm -m node -T {self.target} --login")
+        # An emulated machine needs over 10 s for the events of each path, and udevadm's default limit is 120 s.
+        self.host.do("udevadm settle -t 280")
 
     def logout(self) -> None:
         self.host.status("multipath -F; iscsiadm -m node --logout || true; iscsiadm -m node -o delete")
