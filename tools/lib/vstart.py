@@ -71,7 +71,7 @@ and `public` (198.19.N.10 ...). This machine is 198.18.N.1, where Ceph listens, 
 """
 
 # What the demo says at its start.
-DEMO_TIME = "usually takes up to 7 min on two cores, most of it to compile; --installed and --archive FILE compile nothing"
+DEMO_TIME = "usually takes about 6 min on two cores, most of it to compile; --installed and --archive FILE compile nothing"
 DEMO_TIME_BUILT = "usually takes less than 2 min, because LUS is already built"
 
 STATUS_EXIT = "Exits with 0 if everything runs, 3 if something does not, 2 if there is no cluster."
