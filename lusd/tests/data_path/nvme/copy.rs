@@ -216,6 +216,31 @@ fn loss_of_access_ends_a_copy_although_the_access_is_back() {
     }
 }
 
+#[test]
+fn copy_that_reaches_a_forwarder_without_access_does_not_start_when_it_is_back() {
+    let fabric = fabric();
+    let mut host = fabric.host(FORWARDER);
+    let data = pattern(1, 4096);
+    store(&mut host, SOURCE, 0, &data);
+    fabric.publish(|target| target.read_only = [(String::new(), [lun(1)].into())].into());
+    host.serve_for(2 * clock::STEP);
+    // The copy waits for its ranges until the host answers the R2T.
+    host.io.queue.in_capsule_len = 0;
+    let copy = || Request::copy(1, 0, &[(SOURCE, 0, 8)]);
+    let id = host.submit(copy());
+    host.io.stream.peek(&mut [0]).expect("an R2T");
+    clock::pass(clock::STEP);
+    fabric.publish(|_| {});
+    for gateway in &fabric.cluster.gateways {
+        gateway.runtime.block_on(gateway.service.tasks.until_view_enforced());
+    }
+    clock::pass(clock::STEP);
+    assert_ne!(host.wait(id).status, 0);
+    host.assert_reads(0, &[0; 4096]);
+    host.good(copy());
+    host.assert_reads(0, &data);
+}
+
 /// To the daemon, the first copy looks like one that has been in the network since the old disk had the ID.
 #[test]
 fn copy_reads_a_reused_namespace_id_only_behind_a_command_for_the_new_disk() {

@@ -67,10 +67,10 @@ fn restore_without_the_secrets_file_locks_hosts_out_until_the_file_is_back() {
 fn key_change_keeps_the_targets_key() {
     let (f, file) = (Fixture::new(), tempfile::NamedTempFile::new().unwrap());
     let (set, key) = (format!("target auth set {SUBSYSTEM}"), DhchapKey::encode(&[7; 32]));
-    run(&f, &format!("target create {SUBSYSTEM}; {set} --mutual"));
+    assert!(run(&f, &format!("target create {SUBSYSTEM}; {set} --mutual")).contains("printed only once"));
     let own = required(&f, SUBSYSTEM, None).unwrap().target.unwrap();
     fs::write(&file, [key.expose(), b" \t\r\n \n"].concat()).unwrap();
-    run(&f, &format!("{set} -i {}", file.path().display()));
+    assert!(!run(&f, &format!("{set} -i {}", file.path().display())).contains("printed only once"));
     let changed = required(&f, SUBSYSTEM, None).unwrap();
     assert_eq!((changed.initiator.secret(), changed.target), (&key, Some(own)));
     let host = format!("{SUBSYSTEM} {SUBSYSTEM}-host");
