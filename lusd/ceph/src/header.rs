@@ -232,15 +232,16 @@ impl Pool {
         Ok(self.read_header(image_id, metadata, None).await?.0)
     }
 
-    /// Returns whether a snapshot of an image has ever been taken.
+    /// Returns the ID of the newest snapshot that an image has ever had: 0 if it has had none, and `u64::MAX` if the header
+    /// does not say.
     ///
     /// # Errors
     /// ENOENT for a missing image.
-    pub async fn has_had_snapshot(&self, image_id: &str) -> Result<bool> {
+    pub async fn snapshot_sequence(&self, image_id: &str) -> Result<u64> {
         const KEY: &str = "snap_seq";
         let op = ReadOp::new().omap_vals_by_keys([KEY]);
         let reply = self.read(&Image::header_object_of(image_id), op).await?;
-        Ok(reply.omap.get(KEY).and_then(|raw| Decoder(raw).u64()) != Some(0))
+        Ok(reply.omap.get(KEY).and_then(|raw| Decoder(raw).u64()).unwrap_or(u64::MAX))
     }
 
     /// Reads the header of an image and the entry of one snapshot, in one operation.

@@ -67,6 +67,8 @@ pub(crate) struct Inner {
     refresh_queued: AtomicBool,
     /// Number of header changes that librbd has reported.
     header_changes: AtomicU64,
+    /// True from a quiesce until its end.
+    is_taking_snapshot: AtomicBool,
     update_watch: OnceLock<UpdateWatch>,
     pub(crate) quiesce_watch: OnceLock<Arc<QuiesceWatch>>,
     name: String,
@@ -187,6 +189,12 @@ impl Inner {
         &self.name
     }
 
+    /// Records that a snapshot begins or has ended. Its end counts as a change of the header, which librbd announces later.
+    pub(crate) fn note_snapshot(&self, is_taking: bool) {
+        self.header_changes.fetch_add(u64::from(!is_taking), Ordering::Release);
+        self.is_taking_snapshot.store(is_taking, Ordering::Release);
+    }
+
     pub(crate) fn size(&self) -> u64 {
         self.size.load(Ordering::Relaxed)
     }
@@ -212,6 +220,7 @@ impl Inner {
             updates: watch::Sender::new(0),
             refresh_queued: AtomicBool::new(false),
             header_changes: AtomicU64::new(0),
+            is_taking_snapshot: AtomicBool::new(false),
             update_watch: OnceLock::new(),
             quiesce_watch: OnceLock::new(),
             name,
@@ -401,6 +410,12 @@ impl Image {
     #[inline]
     pub fn header_changes(&self) -> u64 {
         self.inner.header_changes.load(Ordering::Acquire)
+    }
+
+    /// Returns true while a snapshot is being taken, unless it skips the quiesce. Writes may then already follow a snapshot
+    /// that [`Image::header_changes`] has not counted. Call that function after this one.
+    pub fn is_taking_snapshot(&self) -> bool {
+        self.inner.is_taking_snapshot.load(Ordering::Acquire)
     }
 
     /// Subscribes to header changes: a resize, a snapshot or a broken lock. Each notification carries the size, which

@@ -64,13 +64,23 @@ extern "C" fn on_quiesce(arg: *mut c_void) {
     reaper::run(move || {
         // Each operation in flight holds the image, so one that is being closed has none.
         let image = watch.image.upgrade();
-        let result = image.as_ref().map_or(0, flush);
+        let result = image.as_ref().map_or(0, |image| {
+            image.note_snapshot(true);
+            flush(image)
+        });
         // SAFETY: `rbd_close` does not return before this call, and librbd expects exactly one for each quiesce.
         unsafe { sys::rbd_quiesce_complete(watch.raw, *watch.handle.wait(), result) };
     });
 }
 
-extern "C" fn on_unquiesce(_: *mut c_void) {}
+/// Runs on a librbd thread, also after a quiesce that has failed.
+extern "C" fn on_unquiesce(arg: *mut c_void) {
+    // SAFETY: `arg` lives until `rbd_close` has returned, which waits for this callback.
+    let watch = unsafe { &*arg.cast::<QuiesceWatch>() };
+    if let Some(image) = watch.image.upgrade() {
+        image.note_snapshot(false);
+    }
+}
 
 /// The argument of [`on_flushed`]. It keeps the image open while the flush is in flight.
 type Flush = (mpsc::SyncSender<()>, Arc<Inner>);

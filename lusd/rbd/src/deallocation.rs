@@ -9,6 +9,9 @@
 //!
 //! The first deallocation is submitted at once. For a listed object the later steps change nothing, so they are harmless
 //! after an abort, while the range stays locked. Like any write, they uncover the rest of an unlisted object.
+//!
+//! An image with mirror snapshots needs [other steps](crate::mirrored), which begin with queries. The first deallocation
+//! after a change of the header therefore waits until that has been read. The range stays locked meanwhile.
 
 use std::sync::Arc;
 
@@ -16,44 +19,14 @@ use arc_swap::ArcSwapOption;
 use bytes::BytesMut;
 use lusd_ceph::{Errno, Error, Image, Layout};
 use lusd_completion::{CompletionQueue, Mapped, Op, OpBuffers};
-use tokio::task::JoinSet;
 
 use crate::listed_objects::ListedObjects;
-use crate::stored_image::StoredImage;
+use crate::mirrored::MirroredRange;
+use crate::object_parts::{Part, parts};
+use crate::stored_image::{Description, StoredImage};
 
-/// The most objects that one deallocation asks about at a time: those of the longest UNMAP, at the default object size.
-const QUERIES_MAX: usize = 128;
 /// The length of the write that makes librbd list an object. It never grows the object, so a full pool accepts it.
 const LISTING_WRITE_BYTES: u64 = 1;
-
-/// An object, and the offset in the image of its first byte within a range.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Part {
-    object: u64,
-    offset: u64,
-}
-
-impl Part {
-    fn offset_in_object(self, layout: Layout) -> u64 {
-        let Layout { object_size, stripe_unit, stripe_count } = layout;
-        let stripe = self.offset % (object_size * stripe_count) / (stripe_unit * stripe_count);
-        stripe * stripe_unit + self.offset % stripe_unit
-    }
-}
-
-/// Returns the objects of a range.
-fn parts(layout: Layout, offset: u64, len: u64) -> impl Iterator<Item = Part> {
-    let Layout { object_size, stripe_unit, stripe_count } = layout;
-    let (set_bytes, stripe_bytes) = (object_size * stripe_count, stripe_unit * stripe_count);
-    let sets = offset / set_bytes..(offset + len).div_ceil(set_bytes);
-    (sets.start * stripe_count..sets.end * stripe_count).filter_map(move |object| {
-        let first_unit = object / stripe_count * set_bytes + object % stripe_count * stripe_unit;
-        let units_before = (offset + 1).saturating_sub(first_unit + stripe_unit).div_ceil(stripe_bytes);
-        let start = offset.max(first_unit + units_before * stripe_bytes);
-        (units_before < object_size / stripe_unit && start < offset + len)
-            .then_some(Part { object, offset: start })
-    })
-}
 
 /// The objects about which the OSDs and the object map agree. They do so for as long as this daemon holds the lock.
 struct Verified {
@@ -108,14 +81,11 @@ impl Deallocation {
         token: u64,
         observer: Option<impl FnOnce(bool) + Send + 'static>,
     ) -> Result<(), Errno> {
-        let zeroed = self.image.zero(self.offset, self.len, false)?;
-        let (fence, op) = (self.owner.stored.check_fence(), Op::new(queue, token, None, OpBuffers::None, 0));
+        let is_ordinary = self.owner.stored.is_known_unmirrored(self.image.header_changes());
+        let zeroed = is_ordinary.then(|| self.start()).transpose()?;
+        let op = Op::new(queue, token, None, OpBuffers::None, 0);
         tokio::spawn(async move {
-            // Neither result may end the operation early, since librbd could still change the range.
-            let result = match tokio::join!(zeroed, fence) {
-                (Ok(()), Ok(())) => self.zero_unlisted().await,
-                (zeroed, fence) => zeroed.and(fence),
-            };
+            let result = self.run(zeroed).await;
             if let Some(observer) = observer {
                 observer(result.is_ok());
             }
@@ -145,6 +115,56 @@ impl Deallocation {
         });
     }
 
+    /// Submits an ordinary deallocation, and a check of the fence.
+    fn start(&self) -> Result<impl Future<Output = Result<(), Errno>> + use<>, Errno> {
+        let (zeroed, fence) =
+            (self.image.zero(self.offset, self.len, false)?, self.owner.stored.check_fence());
+        Ok(async {
+            // Neither result may end the operation early, since librbd could still change the range.
+            let (zeroed, fence) = tokio::join!(zeroed, fence);
+            zeroed.and(fence)
+        })
+    }
+
+    /// Completes the deallocation. `started` is the result of [`Self::start`], if that has been called.
+    async fn run(&self, started: Option<impl Future<Output = Result<(), Errno>>>) -> Result<(), Errno> {
+        let mirrored = MirroredRange {
+            image: &self.image,
+            stored: &self.owner.stored,
+            offset: self.offset,
+            len: self.len,
+        };
+        if let Some(zeroed) = started {
+            zeroed.await?;
+        } else if let Some(description) = self.describe().await?.filter(|it| it.is_mirrored) {
+            return mirrored.deallocate(&description).await;
+        } else {
+            self.start()?.await?;
+        }
+        self.zero_unlisted().await?;
+        // The first mirror snapshot may have come before the deallocation.
+        if self.describe().await?.is_some_and(|it| it.is_mirrored) {
+            mirrored.deallocate_all_objects().await?;
+        }
+        Ok(())
+    }
+
+    /// Returns a description that knows every snapshot which has affected a completed write.
+    async fn describe(&self) -> Result<Option<Arc<Description>>, Errno> {
+        let stored = &self.owner.stored;
+        // librbd resumes writes before it announces the new snapshot.
+        let described = if self.image.is_taking_snapshot() {
+            stored.describe_again(self.image.header_changes()).await
+        } else {
+            stored.describe(self.image.header_changes()).await
+        };
+        match described {
+            // A header in an unknown encoding must not make the disk refuse every deallocation.
+            Err(Error::Malformed { .. }) => Ok(None),
+            described => described.map(Some).map_err(|error| error.errno()),
+        }
+    }
+
     /// Zeroes the range in the objects that librbd may have skipped although they exist.
     async fn zero_unlisted(&self) -> Result<(), Errno> {
         let existing = self.existing_suspects().await?;
@@ -170,26 +190,15 @@ impl Deallocation {
         if self.suspects.is_empty() {
             return Ok(existing);
         }
-        let description = match self.owner.stored.describe(self.image.header_changes()).await {
-            Ok(description) if description.may_have_unlisted => description,
-            // A header in an unknown encoding must not make the disk refuse every deallocation.
-            Ok(_) | Err(Error::Malformed { .. }) => return Ok(existing),
-            Err(error) => return Err(error.errno()),
+        let Some(description) = self.describe().await?.filter(|it| it.may_have_unlisted) else {
+            return Ok(existing);
         };
         let verified = self.verified(description.objects.end);
-        for batch in self.suspects.chunks(QUERIES_MAX) {
-            let query = |&part: &Part| {
-                let size = description.clone().size_of(part.object);
-                async move { (part, size.await) }
-            };
-            let mut queries = JoinSet::from_iter(batch.iter().map(query));
-            while let Some(reply) = queries.join_next().await {
-                let (part, size) = reply.map_err(|_| Errno::ECANCELED)?;
-                match size.map_err(|error| error.errno())? {
-                    None => verified.objects.insert(part.object),
-                    Some(size) if size > part.offset_in_object(self.image.layout()) => existing.push(part),
-                    Some(_) => {}
-                }
+        for (part, size) in description.sizes_of(&self.suspects).await? {
+            match size {
+                None => verified.objects.insert(part.object),
+                Some(size) if size > part.offset_in_object(self.image.layout()) => existing.push(part),
+                Some(_) => {}
             }
         }
         Ok(existing)
@@ -210,26 +219,4 @@ impl Deallocation {
 
 fn end(op: Box<Op>, result: Result<(), Errno>) {
     op.end(result.map_or_else(|errno| -(errno.raw() as isize), |()| 0));
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn parts_name_each_object_of_a_range_with_its_first_byte() {
-        for (stripe_unit, stripe_count) in [(8, 1), (2, 1), (8, 3), (2, 3), (1, 2)] {
-            let object_of =
-                |byte: u64| byte / (8 * stripe_count) * stripe_count + byte / stripe_unit % stripe_count;
-            for (offset, len) in (0..50 * 60).map(|n| (n % 50, 1 + n / 50)) {
-                let mut expected = Vec::from_iter(
-                    (offset..offset + len).map(|offset| Part { object: object_of(offset), offset }),
-                );
-                expected.sort_by_key(|part| part.object);
-                expected.dedup_by_key(|part| part.object);
-                let layout = Layout { object_size: 8, stripe_unit, stripe_count };
-                assert_eq!(Vec::from_iter(parts(layout, offset, len)), expected, "{layout:?} {offset}+{len}");
-            }
-        }
-    }
 }
