@@ -78,8 +78,12 @@ class Testbed:
         """Logs in to each daemon's own portal."""
         portal = self.daemons.portal(self.daemons.ids()[0])
         self.host.do(f"iscsiadm -m discovery -t sendtargets -p {portal}; iscsiadm -m node -T {self.target} --login")
-        # An emulated machine needs over 10 s for the events of each path, and udevadm's default limit is 120 s.
-        self.host.do("udevadm settle -t 280")
+        self.settle()
+
+    def settle(self) -> None:
+        """Waits until udev's queue is empty. An emulated machine needs over 10 s for the events of each path."""
+        # udevadm first pings udevd, and fails at once if that closes the connection.
+        self.host.do("timeout 280 sh -c 'until udevadm settle; do sleep 1; done'")
 
     def logout(self) -> None:
         self.host.status("multipath -F; iscsiadm -m node --logout || true; iscsiadm -m node -o delete")
@@ -92,7 +96,7 @@ class Testbed:
             return self.host.status('multipathd show paths raw format "%m %t %T"')[2].count(f"{name} active ready")
 
         await_value(f"the active paths of {name}", active_paths, len(self.daemons.ids()))
-        self.host.do("udevadm settle")
+        self.settle()
         return f"/dev/mapper/{name}"
 
     def size_mib(self, device: str) -> int:
