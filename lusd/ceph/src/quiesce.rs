@@ -73,7 +73,7 @@ extern "C" fn on_quiesce(arg: *mut c_void) {
     });
 }
 
-/// Runs on a librbd thread, also after a quiesce that has failed.
+/// Runs on a librbd thread. librbd skips it for a watcher whose quiesce has failed.
 extern "C" fn on_unquiesce(arg: *mut c_void) {
     // SAFETY: `arg` lives until `rbd_close` has returned, which waits for this callback.
     let watch = unsafe { &*arg.cast::<QuiesceWatch>() };
