@@ -23,6 +23,7 @@ mod hold;
 mod identity;
 mod info;
 mod migrate;
+mod mirror;
 mod observe;
 mod op_command;
 mod operation;

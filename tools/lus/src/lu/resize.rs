@@ -5,6 +5,7 @@ use lus_map::{Backend, Lu, LuName, change};
 use lusd_ceph::{Errno, OpenMode};
 
 use super::disk::{Disk, no_such_lu};
+use super::mirror::warn_of_resync;
 use super::progress::progress;
 use crate::cli::error::{Failure, Result};
 use crate::cli::output::Reply;
@@ -38,6 +39,9 @@ async fn resize_rbd(session: &Session, lu: &Lu, size: Size, really: bool) -> Res
     let is = Size(image::size(&disk.pool, &disk.image_id).await?);
     if is == size {
         return Ok(Reply::done(format!("logical unit '{name}' already has a size of {size}")));
+    }
+    if size < is {
+        warn_of_resync(&disk, "a shrink").await;
     }
     confirm_shrink(&name, is, size, really)?;
     let header = disk.chain().await?.header;

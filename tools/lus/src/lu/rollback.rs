@@ -16,6 +16,7 @@ use tokio::sync::Mutex;
 use super::disk::Disk;
 use super::free_space::{self, Demand};
 use super::group::snap::{all_sets, find_group, find_set, member_disks, member_names, require_claimed};
+use super::mirror::warn_of_resync;
 use super::progress::progress;
 use super::release;
 use crate::cli::error::{Failure, Result};
@@ -34,6 +35,7 @@ pub(super) async fn single(session: &Session, name: &LuName, snapshot: &str, rea
     let disk = Disk::find(session, name).await?;
     let found = find_snapshot(&disk, snapshot).await?;
     let hosts = logged_in_hosts(session, &disk.map, &[disk.lu.id]).await?;
+    warn_of_resync(&disk, "a rollback").await;
     if !really {
         return Err(confirmation_required(
             &name.to_string(),
@@ -96,6 +98,9 @@ pub(super) async fn group(
     check_members(&map, &group, &set)?;
     let (disks, image_snapshot) = (member_disks(session, &set).await?, set.image_snapshot());
     let hosts = logged_in_hosts(session, &map, &set.members).await?;
+    for disk in &disks {
+        warn_of_resync(disk, "a rollback").await;
+    }
     if !really {
         return Err(confirmation_required(
             &member_names(&map, &set.members).join(", "),
