@@ -17,6 +17,7 @@ use crate::{
     cluster::text,
     error::{check, cstring, name_cstring},
     pool_limit::blocking_in,
+    preparations::{Preparation, Preparations},
     quiesce::QuiesceWatch,
     reaper,
 };
@@ -71,6 +72,7 @@ pub(crate) struct Inner {
     is_taking_snapshot: AtomicBool,
     update_watch: OnceLock<UpdateWatch>,
     pub(crate) quiesce_watch: OnceLock<Arc<QuiesceWatch>>,
+    pub(crate) preparations: Arc<Preparations>,
     name: String,
     id: String,
     layout: Layout,
@@ -223,6 +225,7 @@ impl Inner {
             is_taking_snapshot: AtomicBool::new(false),
             update_watch: OnceLock::new(),
             quiesce_watch: OnceLock::new(),
+            preparations: Arc::default(),
             name,
             id,
             layout: Layout { object_size: 0, stripe_unit: 0, stripe_count: 0 },
@@ -418,6 +421,11 @@ impl Image {
     /// After a quiesce that has timed out, it stays true until the next snapshot has ended.
     pub fn is_taking_snapshot(&self) -> bool {
         self.inner.is_taking_snapshot.load(Ordering::Acquire)
+    }
+
+    /// Announces a write that is submitted later, or in several steps, so that the next snapshot contains it.
+    pub fn prepare_write(&self) -> Preparation {
+        self.inner.preparations.begin()
     }
 
     /// Subscribes to header changes: a resize, a snapshot or a broken lock. Each notification carries the size, which

@@ -3,11 +3,12 @@
 //! librbd blocks writes for a snapshot below its QoS throttle (`rbd_qos_*`), and waits only for those that have passed
 //! the throttle. The others land after the snapshot, even if their host was fenced before it. A flush does wait for
 //! them. Before each snapshot, whichever client requests it, librbd asks the image's watchers to quiesce. This module
-//! answers with a flush. New writes are not held, and a snapshot with `--skip-quiesce` does not wait.
+//! waits for the writes that are [in preparation](crate::preparations), and answers with a flush. New writes are not held,
+//! and a snapshot with `--skip-quiesce` does not wait.
 
 use std::ffi::{c_int, c_void};
 use std::sync::{Arc, OnceLock, Weak, mpsc};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use lusd_ceph_sys as sys;
 
@@ -87,6 +88,10 @@ type Flush = (mpsc::SyncSender<()>, Arc<Inner>);
 
 /// Waits for the writes that have been submitted, and returns the result of the quiesce.
 fn flush(image: &Arc<Inner>) -> c_int {
+    let begun = Instant::now();
+    if !image.preparations.wait(SNAPSHOT_FLUSH_TIMEOUT) {
+        return refuse(image);
+    }
     let (sender, flushed) = mpsc::sync_channel(1);
     let arg = Box::into_raw(Box::<Flush>::new((sender, image.clone())));
     let mut completion: sys::rbd_completion_t = std::ptr::null_mut();
@@ -105,9 +110,12 @@ fn flush(image: &Arc<Inner>) -> c_int {
             return rc;
         }
     }
-    if flushed.recv_timeout(SNAPSHOT_FLUSH_TIMEOUT).is_ok() {
-        return 0;
-    }
+    flushed
+        .recv_timeout(SNAPSHOT_FLUSH_TIMEOUT.saturating_sub(begun.elapsed()))
+        .map_or_else(|_| refuse(image), |()| 0)
+}
+
+fn refuse(image: &Inner) -> c_int {
     tracing::warn!(image = image.name(), "snapshot refused: earlier writes have not completed");
     -libc::ETIMEDOUT
 }

@@ -5,7 +5,7 @@
 //! its old data. With several snapshots in one transfer, it can also lose the rest of the object.
 //!
 //! So the last byte of the range in each object, the *marker*, is written as data, and only the other bytes are deallocated.
-//! A snapshot could separate the two steps, so they are repeated until none has been taken meanwhile. The objects stay,
+//! A snapshot that has begun earlier, or that skips the quiesce, could separate the two steps. They are then repeated. The objects stay,
 //! almost empty.
 
 use std::sync::Arc;

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use arc_swap::ArcSwap;
-use lusd_ceph::{Errno, Features, Image, Pool, ReadOp, Result, SnapshotKind};
+use lusd_ceph::{Errno, Error, Features, Image, Pool, ReadOp, Result, SnapshotKind};
 use tokio::sync::{Mutex, OnceCell, Semaphore};
 use tokio::task::JoinSet;
 
@@ -147,15 +147,13 @@ impl StoredImage {
             self.pool.image_header(&self.image_id, &[]),
             self.pool.snapshot_sequence(&self.image_id)
         )?;
-        let snapshots =
-            if sequence == 0 { Vec::new() } else { self.pool.snapshot_entries(&self.image_id).await? };
+        let is_mirrored = sequence != 0 && self.has_mirror_snapshot().await?;
         let objects = DataObjects::of(&self.pool, &header);
         let data_pool = match header.data_pool_id {
             Some(id) => self.pool.cluster().pool_by_id(id, Some(&objects.namespace)).await?,
             None => self.pool.clone(),
         };
         let has_parent = header.head_parent().is_some() || header.features.contains(Features::MIGRATING);
-        let is_mirrored = snapshots.iter().any(|snapshot| snapshot.kind == SnapshotKind::Mirror);
         self.may_have_parent.store(has_parent, Relaxed);
         self.unmirrored_at.store(if is_mirrored { u64::MAX } else { header_changes }, Relaxed);
         let description = Description {
@@ -169,6 +167,14 @@ impl StoredImage {
             is_mirrored,
         };
         Ok(cached.insert(Arc::new(description)).clone())
+    }
+
+    /// A snapshot in an unknown encoding counts as one, since the deallocation for mirrored images suits every image.
+    async fn has_mirror_snapshot(&self) -> Result<bool> {
+        match self.pool.snapshot_entries(&self.image_id).await {
+            Err(Error::Malformed { .. }) => Ok(true),
+            entries => Ok(entries?.iter().any(|snapshot| snapshot.kind == SnapshotKind::Mirror)),
+        }
     }
 
     /// Returns a future that fails if another owner had taken the image over when this function was called. That owner

@@ -1,0 +1,71 @@
+//! Tracks writes that have been started, and that librbd does not have in full yet. A [quiesce](crate::quiesce) waits for them.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+#[derive(Default)]
+struct Numbers {
+    next: u64,
+    open: BTreeSet<u64>,
+}
+
+/// The open preparations of one image.
+#[derive(Default)]
+pub(crate) struct Preparations {
+    numbers: Mutex<Numbers>,
+    ended: Condvar,
+}
+
+/// A write of several steps. Until this value is dropped, snapshots that begin after its creation wait.
+pub struct Preparation {
+    all: Arc<Preparations>,
+    number: u64,
+}
+
+impl Preparations {
+    fn numbers(&self) -> MutexGuard<'_, Numbers> {
+        self.numbers.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn begin(self: &Arc<Self>) -> Preparation {
+        let mut numbers = self.numbers();
+        let number = numbers.next;
+        numbers.next += 1;
+        numbers.open.insert(number);
+        Preparation { all: self.clone(), number }
+    }
+
+    /// Blocks until the preparations that are open now have ended. Returns false if that takes longer than `timeout`.
+    pub(crate) fn wait(&self, timeout: Duration) -> bool {
+        let numbers = self.numbers();
+        let first_later = numbers.next;
+        let is_open = |numbers: &mut Numbers| numbers.open.first().is_some_and(|first| *first < first_later);
+        let waited = self.ended.wait_timeout_while(numbers, timeout, is_open);
+        !waited.unwrap_or_else(PoisonError::into_inner).1.timed_out()
+    }
+}
+
+impl Drop for Preparation {
+    fn drop(&mut self) {
+        self.all.numbers().open.remove(&self.number);
+        self.all.ended.notify_all();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn wait_ends_with_the_last_open_preparation() {
+        let all = Arc::<Preparations>::default();
+        let (first, second) = (all.begin(), all.begin());
+        drop(first);
+        assert!(!all.wait(Duration::from_millis(1)));
+        std::thread::scope(|scope| {
+            scope.spawn(move || drop(second));
+            assert!(all.wait(Duration::from_secs(60)));
+        });
+    }
+}
