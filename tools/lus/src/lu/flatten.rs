@@ -4,12 +4,13 @@
 //! parent.
 
 use lus_map::advice::printable;
-use lus_map::{LuId, LuName, command};
+use lus_map::{LuId, LuName};
 use lusd_ceph::{Chain, Counted, Errno, Image, MirrorState, OpenMode, Pool};
 
 use super::disk::Disk;
 use super::family;
 use super::free_space::{self, Demand};
+use super::mirror::resync_advice;
 use super::observe::FLATTENING;
 use super::progress::progress;
 use crate::cli::error::{Failure, Result};
@@ -75,9 +76,8 @@ pub(super) async fn flatten(session: &Session, name: &LuName) -> Result<Reply> {
         ),
     });
     if is_mirrored {
-        let resync = command!("rbd mirror image resync {}", disk.spec);
-        reply =
-            reply.note(format!("its copy at the other site may lack the parent's data; run there: {resync}"));
+        let advice = resync_advice(&disk);
+        reply = reply.note(format!("its copy at the other site may lack the parent's data; {advice}"));
     }
     Ok(reply)
 }

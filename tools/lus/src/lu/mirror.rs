@@ -5,18 +5,29 @@ use lusd_ceph::SnapshotKind;
 
 use super::disk::Disk;
 use crate::cli::output::print_stderr;
+use crate::cluster::session::Session;
 
-/// Warns if the disk has a copy at another site, which `change` would leave with wrong data. A failure to find that out does
-/// not stop the command.
-pub(super) async fn warn_of_resync(disk: &Disk, change: &str) {
-    let snapshots = disk.pool.snapshot_entries(&disk.image_id).await.unwrap_or_default();
-    if snapshots.iter().any(|snapshot| snapshot.kind == SnapshotKind::Mirror) {
-        print_stderr(format_args!(
-            "{} is mirrored, and {change} leaves wrong data in its copy. Afterwards, run: {}\n\
-             When the other site has copied that snapshot, run there: {}",
-            disk.spec,
-            command!("rbd mirror image snapshot {}", disk.spec),
-            command!("rbd mirror image resync {}", disk.spec)
-        ));
+/// Warns if the disk has a copy at another site, which `change` can leave with wrong data.
+pub(super) async fn warn_of_resync(session: &Session, disk: &Disk, change: &str, is_confirmed: bool) {
+    // A confirmed command runs again once it has claimed the disk.
+    if is_confirmed && session.claimed().is_err() {
+        return;
     }
+    let condition = match disk.pool.snapshot_entries(&disk.image_id).await {
+        Ok(snapshots) if !snapshots.iter().any(|snapshot| snapshot.kind == SnapshotKind::Mirror) => return,
+        Ok(_) => format!("{} is mirrored", disk.spec),
+        Err(error) => format!("{} may be mirrored ({error})", disk.spec),
+    };
+    print_stderr(format_args!(
+        "{condition}, and {change} can leave wrong data in its copy; {}",
+        resync_advice(disk)
+    ));
+}
+
+/// A resync starts from the last mirror snapshot that the other site has, so that must be newer than the change.
+pub(super) fn resync_advice(disk: &Disk) -> String {
+    format!(
+        "afterwards, take a mirror snapshot and wait until it is copied (see doc/site.md), then run at the other site: {}",
+        command!("rbd mirror image resync {}", disk.spec)
+    )
 }

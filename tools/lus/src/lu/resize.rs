@@ -41,7 +41,7 @@ async fn resize_rbd(session: &Session, lu: &Lu, size: Size, really: bool) -> Res
         return Ok(Reply::done(format!("logical unit '{name}' already has a size of {size}")));
     }
     if size < is {
-        warn_of_resync(&disk, "a shrink").await;
+        warn_of_resync(session, &disk, "a shrink", really).await;
     }
     confirm_shrink(&name, is, size, really)?;
     let header = disk.chain().await?.header;

@@ -35,7 +35,7 @@ pub(super) async fn single(session: &Session, name: &LuName, snapshot: &str, rea
     let disk = Disk::find(session, name).await?;
     let found = find_snapshot(&disk, snapshot).await?;
     let hosts = logged_in_hosts(session, &disk.map, &[disk.lu.id]).await?;
-    warn_of_resync(&disk, "a rollback").await;
+    warn_of_resync(session, &disk, "a rollback", really).await;
     if !really {
         return Err(confirmation_required(
             &name.to_string(),
@@ -99,7 +99,7 @@ pub(super) async fn group(
     let (disks, image_snapshot) = (member_disks(session, &set).await?, set.image_snapshot());
     let hosts = logged_in_hosts(session, &map, &set.members).await?;
     for disk in &disks {
-        warn_of_resync(disk, "a rollback").await;
+        warn_of_resync(session, disk, "a rollback", really).await;
     }
     if !really {
         return Err(confirmation_required(
