@@ -101,6 +101,9 @@ pub fn shared(backend: impl Backend) -> SharedBackend {
     Arc::new(Box::new(backend))
 }
 
+/// The result of [`Backend::prepare_write`].
+pub type Preparation = Box<dyn Send>;
+
 /// Stores the blocks of one logical unit. All shards (I/O threads) call it concurrently, each after passing the LU's
 /// gate (its ownership check).
 pub trait Backend: Any + Send + Sync {
@@ -111,6 +114,11 @@ pub trait Backend: Any + Send + Sync {
     /// Whether reads allocate a buffer. If so, the task layer reserves buffer space before it submits a read.
     fn read_needs_buffer(&self) -> bool {
         true
+    }
+
+    /// Announces a change that follows a query. Snapshots that begin later wait until the result is dropped.
+    fn prepare_write(&self) -> Option<Preparation> {
+        None
     }
 
     /// The allocated extents of a byte range as (offset, length), in ascending order, for GET LBA STATUS.

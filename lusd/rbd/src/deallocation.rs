@@ -11,8 +11,8 @@
 //! after an abort, while the range stays locked. Like any write, they uncover the rest of an unlisted object.
 //!
 //! An image with mirror snapshots needs [other steps](crate::mirrored), which begin with queries. The first deallocation
-//! after a change of the header therefore waits until that has been read. Its range stays locked meanwhile, and a snapshot waits for
-//! it, so that an aborted deallocation cannot land after a snapshot.
+//! after a change of the header therefore waits until that has been read. To the shard, such a delay looks like a slow OSD.
+//! A snapshot waits for all steps, so that an aborted deallocation cannot land after it.
 
 use std::sync::Arc;
 
@@ -84,7 +84,7 @@ impl Deallocation {
     ) -> Result<(), Errno> {
         let is_ordinary = self.owner.stored.is_known_unmirrored(self.image.header_changes());
         let zeroed = is_ordinary.then(|| self.start()).transpose()?;
-        let preparation = (!is_ordinary).then(|| self.image.prepare_write());
+        let preparation = self.image.prepare_write();
         let op = Op::new(queue, token, None, OpBuffers::None, 0);
         tokio::spawn(async move {
             let result = self.run(zeroed).await;

@@ -18,7 +18,9 @@ mod write_tracker;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use lusd_block::backend::{Backend, BackendError, BackendFuture, Primitive, Submitted, fully_mapped};
+use lusd_block::backend::{
+    Backend, BackendError, BackendFuture, Preparation, Primitive, Submitted, fully_mapped,
+};
 use lusd_block::erase;
 use lusd_block::shard::ShardContext;
 use lusd_ceph::{Errno, Image, Pool, Token};
@@ -94,6 +96,10 @@ impl Backend for RbdBackend {
             }
         };
         submitted(result.map_err(|refused| refused.errno))
+    }
+
+    fn prepare_write(&self) -> Option<Preparation> {
+        Some(Box::new(self.image.prepare_write()))
     }
 
     fn extents(&self, offset: u64, len: u64) -> BackendFuture<Vec<(u64, u64)>> {

@@ -169,7 +169,7 @@ impl StoredImage {
         Ok(cached.insert(Arc::new(description)).clone())
     }
 
-    /// A snapshot in an unknown encoding counts as one, since the deallocation for mirrored images suits every image.
+    /// A list that cannot be decoded counts as having one, since the deallocation for mirrored images is safe on any image.
     async fn has_mirror_snapshot(&self) -> Result<bool> {
         match self.pool.snapshot_entries(&self.image_id).await {
             Err(Error::Malformed { .. }) => Ok(true),

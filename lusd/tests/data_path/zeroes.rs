@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex};
 
 use lusd_block::backend::ram::RamStore;
-use lusd_block::backend::{self, Backend, BackendFuture, Primitive, Submitted};
+use lusd_block::backend::{self, Backend, BackendFuture, Preparation, Primitive, Submitted};
 use lusd_block::gate::LuEpoch;
 use lusd_block::lu::Unit;
 use lusd_block::shard::ShardContext;
@@ -52,14 +52,19 @@ fn zero_detection_writes_allocated_blocks_short_writes_and_data() {
 /// The query that is in flight, with its queue and its token.
 type Query = Arc<Mutex<Option<(Arc<CompletionQueue>, u64)>>>;
 
-/// A back end whose queries wait for the test, and which accepts no other operation.
-struct SlowQueries(Query);
+/// A back end whose queries wait for the test, and which accepts no other operation. Each preparation holds the
+/// second field.
+struct SlowQueries(Query, Arc<()>);
 
 impl Backend for SlowQueries {
     fn submit(&self, shard: &ShardContext, op: Primitive, token: u64) -> Submitted {
         assert!(matches!(op, Primitive::Hole { .. }), "the write has started");
         *self.0.lock().unwrap() = Some((shard.queue.clone(), token));
         Submitted::Pending
+    }
+
+    fn prepare_write(&self) -> Option<Preparation> {
+        Some(Box::new(self.1.clone()))
     }
 
     fn extents(&self, _: u64, _: u64) -> BackendFuture<Vec<(u64, u64)>> {
@@ -71,7 +76,7 @@ impl Backend for SlowQueries {
 fn zeroes_are_not_written_after_an_abort_or_a_loss_of_the_lu_during_their_query() {
     for is_lost in [false, true] {
         let (gateway, query) = (Gateway::start(limits(), 1), Query::default());
-        let unit = gateway.unit(64 << 20, BlockSize::B512, SlowQueries(query.clone()));
+        let unit = gateway.unit(64 << 20, BlockSize::B512, SlowQueries(query.clone(), Arc::default()));
         unit.set_detect_zeroes(true);
         gateway.publish_luns(&[(0, &unit)]);
         let mut host = gateway.session();
@@ -88,4 +93,19 @@ fn zeroes_are_not_written_after_an_abort_or_a_loss_of_the_lu_during_their_query(
         until("the write has left the gate", || unit.gate.in_flight() == 0);
         assert!(!is_lost || allocated(&unit).is_empty());
     }
+}
+
+#[test]
+fn snapshots_wait_for_zeroes_from_their_query_until_their_end() {
+    let (gateway, query, prepared) = (Gateway::start(limits(), 1), Query::default(), Arc::new(()));
+    let unit = gateway.unit(64 << 20, BlockSize::B512, SlowQueries(query.clone(), prepared.clone()));
+    unit.set_detect_zeroes(true);
+    gateway.publish_luns(&[(0, &unit)]);
+    let (mut host, idle) = (gateway.session(), Arc::strong_count(&prepared));
+    let tag = host.submit(&Command::write(0, &vec![0; 64 << 10]).all_immediate());
+    until("the write is announced", || Arc::strong_count(&prepared) == idle + 1);
+    assert_eq!(host.abort(0, tag), 0);
+    let (queue, token) = query.lock().unwrap().take().unwrap();
+    queue.complete(token, Ok(()));
+    until("the announcement has ended", || Arc::strong_count(&prepared) == idle);
 }

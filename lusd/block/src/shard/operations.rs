@@ -21,7 +21,7 @@ use tracing::debug;
 use super::Shard;
 use super::inbox::{Inbox, Outcome};
 use super::jobs::LbaStatusRequest;
-use crate::backend::{BackendError, Submitted};
+use crate::backend::{BackendError, Preparation, Submitted};
 use crate::barrier::{Denial, may_start};
 use crate::gate::{EnterError, Permit};
 use crate::job::{self, Steps};
@@ -51,6 +51,8 @@ pub(super) struct Op {
     read_len: usize,
     error: Option<BackendError>,
     then: Continuation,
+    /// Held by a change that begins with a query. Its host could be fenced during the query, and a snapshot taken.
+    preparation: Option<Preparation>,
     /// Time at which the periodic scan for slow operations first saw the current backend operations in flight.
     pub(super) first_seen: Option<Instant>,
 }
@@ -79,6 +81,7 @@ impl Op {
             read_len: 0,
             error: None,
             then,
+            preparation: None,
             first_seen: None,
         }
     }
@@ -297,6 +300,9 @@ impl Shard {
                 // An UNMAP can take seconds. With its ranges locked, a COMPARE AND WRITE on other blocks does not wait.
                 if matches!(op.op, BlockOp::Unmap(_)) {
                     op.lock_range();
+                }
+                if !matches!(op.then, Continuation::Answer) && op.op.modifies() {
+                    op.preparation = unit.backend().as_ref().and_then(|backend| backend.prepare_write());
                 }
                 self.track(op, token);
                 Started::Pending
