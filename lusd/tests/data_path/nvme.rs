@@ -30,6 +30,7 @@ use lusd_block::stale::limits::STALL_BOUND;
 use lusd_tasks::view::{NamespaceView, Portal, SubsystemView, TargetView, View};
 
 use self::host::{Host, write};
+use crate::clock;
 use crate::forwarding::Cluster;
 use crate::gateway::{TEST_TIMEOUT, limits, lun};
 
@@ -74,6 +75,9 @@ impl Fabric {
         let namespaces = vec![(OWNER, cluster.units.clone()), (OWNER, cluster.add_disk(OWNER))];
         let fabric = Self { cluster, portals, namespaces, psk: None, has_copy: false };
         fabric.publish(|_| {});
+        // A controller that is as old as the LUs' ownership needs a ping for its first write, and a younger one does
+        // not. Without this step, chance would decide which one a test gets.
+        clock::pass(clock::STEP);
         fabric
     }
 

@@ -145,10 +145,13 @@ fn two_hosts_that_count_with_fused_commands_lose_no_increment() {
 
 #[test]
 fn aborted_write_that_had_not_started_is_never_executed() {
-    on_each_path(|_, mut host| {
+    on_each_path(|fabric, mut host| {
+        // Another path has written, so the write waits for the answer to a ping.
+        let mut other_path = fabric.host(OWNER);
+        other_path.good(write(16, &[3; 512]));
         host.answers_events = false;
         let id = host.submit(write(0, &[1; 512]));
-        host.serve_for(5 * clock::STEP);
+        host.serve_until("the ping arrives", |host| !host.controller.admin.queue.responses.is_empty());
         assert!(abort(&mut host, id));
         assert_eq!(host.wait(id).status, status::ABORT_REQUESTED);
         assert!(!abort(&mut host, id), "the command has completed");
