@@ -76,7 +76,7 @@ pub(super) async fn flatten(session: &Session, name: &LuName) -> Result<Reply> {
         ),
     });
     if is_mirrored {
-        let advice = resync_advice(&disk);
+        let advice = resync_advice(&disk).await;
         reply = reply.note(format!("its copy at the other site may lack the parent's data; {advice}"));
     }
     Ok(reply)
