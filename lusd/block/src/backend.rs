@@ -116,7 +116,7 @@ pub trait Backend: Any + Send + Sync {
         true
     }
 
-    /// Announces a change that follows a query. Snapshots that begin later wait until the result is dropped.
+    /// Announces a change that is submitted later. Snapshots that begin later wait until the result is dropped.
     fn prepare_write(&self) -> Option<Preparation> {
         None
     }

@@ -14,7 +14,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tracing::error;
 
-use crate::backend::{Backend, SharedBackend};
+use crate::backend::{Backend, Preparation, SharedBackend};
 use crate::barrier::{BarrierLog, BarrierReport};
 use crate::gate::{Gate, LuEpoch};
 use crate::qos::Throttle;
@@ -170,6 +170,11 @@ impl Unit {
     #[inline]
     pub fn backend(&self) -> Guard<Option<SharedBackend>> {
         self.backend.load()
+    }
+
+    /// Makes snapshots wait for a change that the back end does not have yet, until the result is dropped.
+    pub(crate) fn prepare_write(&self) -> Option<Preparation> {
+        self.backend().as_ref().and_then(|backend| backend.prepare_write())
     }
 
     /// Replaces the back end if resizing it to `capacity` bytes needs a new one. The caller must have quiesced the LU

@@ -418,7 +418,7 @@ impl Image {
     /// Returns true while a snapshot is being taken, unless it skips the quiesce. Writes may then already follow a snapshot
     /// that [`Image::header_changes`] has not counted. Call that function after this one.
     ///
-    /// After a quiesce that has timed out, it stays true until the next snapshot has ended.
+    /// After a failed quiesce or a very slow snapshot, it stays true until the next snapshot has ended.
     pub fn is_taking_snapshot(&self) -> bool {
         self.inner.is_taking_snapshot.load(Ordering::Acquire)
     }

@@ -7,7 +7,7 @@
 //! and a snapshot with `--skip-quiesce` does not wait.
 
 use std::ffi::{c_int, c_void};
-use std::sync::{Arc, OnceLock, Weak, mpsc};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak, mpsc};
 use std::time::{Duration, Instant};
 
 use lusd_ceph_sys as sys;
@@ -20,6 +20,10 @@ use crate::{Result, reaper};
 /// the same time. librbd itself gives up after 50 s.
 const SNAPSHOT_FLUSH_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// An unquiesce that comes this long after the quiesce may stem from librbd's timer of 10 s, while the snapshot is still
+/// being created.
+const UNQUIESCE_TIMER: Duration = Duration::from_secs(9);
+
 /// The argument of the callbacks. It must outlive `rbd_close`.
 ///
 /// The watch is never unregistered. `rbd_quiesce_unwatch` hangs if it is called during a quiesce, because it waits for
@@ -28,6 +32,8 @@ pub(crate) struct QuiesceWatch {
     image: Weak<Inner>,
     raw: sys::rbd_image_t,
     handle: OnceLock<u64>,
+    /// When the last quiesce was answered.
+    quiesced: Mutex<Instant>,
 }
 
 // SAFETY: librbd image handles are thread-safe.
@@ -39,8 +45,12 @@ impl QuiesceWatch {
     /// Registers the watch, unless the image has one. The image must have taken the exclusive lock explicitly, or librbd
     /// would request the lock for the flush.
     pub(crate) fn register(inner: &Arc<Inner>) -> Result<()> {
-        let watch =
-            Arc::new(Self { image: Arc::downgrade(inner), raw: inner.raw(), handle: OnceLock::new() });
+        let watch = Arc::new(Self {
+            image: Arc::downgrade(inner),
+            raw: inner.raw(),
+            handle: OnceLock::new(),
+            quiesced: Mutex::new(Instant::now()),
+        });
         if inner.quiesce_watch.set(watch.clone()).is_err() {
             return Ok(());
         }
@@ -69,6 +79,7 @@ extern "C" fn on_quiesce(arg: *mut c_void) {
             image.note_snapshot(true);
             flush(image)
         });
+        *watch.quiesced.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
         // SAFETY: `rbd_close` does not return before this call, and librbd expects exactly one for each quiesce.
         unsafe { sys::rbd_quiesce_complete(watch.raw, *watch.handle.wait(), result) };
     });
@@ -78,7 +89,8 @@ extern "C" fn on_quiesce(arg: *mut c_void) {
 extern "C" fn on_unquiesce(arg: *mut c_void) {
     // SAFETY: `arg` lives until `rbd_close` has returned, which waits for this callback.
     let watch = unsafe { &*arg.cast::<QuiesceWatch>() };
-    if let Some(image) = watch.image.upgrade() {
+    let has_ended = watch.quiesced.lock().unwrap_or_else(PoisonError::into_inner).elapsed() < UNQUIESCE_TIMER;
+    if has_ended && let Some(image) = watch.image.upgrade() {
         image.note_snapshot(false);
     }
 }
@@ -89,7 +101,8 @@ type Flush = (mpsc::SyncSender<()>, Arc<Inner>);
 /// Waits for the writes that have been submitted, and returns the result of the quiesce.
 fn flush(image: &Arc<Inner>) -> c_int {
     let begun = Instant::now();
-    if !image.preparations.wait(SNAPSHOT_FLUSH_TIMEOUT) {
+    // A preparation can stand for a stalled thread, which begins its own when it resumes. The second wait covers those.
+    if !(0..2).all(|_| image.preparations.wait(SNAPSHOT_FLUSH_TIMEOUT.saturating_sub(begun.elapsed()))) {
         return refuse(image);
     }
     let (sender, flushed) = mpsc::sync_channel(1);

@@ -7,8 +7,8 @@
 //!   replace the zeroes with the next write to the object. So after a deallocation, the OSDs are asked once about each object
 //!   that is not known to be listed. One that exists gets a short write of zeroes, which lists it, and a second deallocation.
 //!
-//! The first deallocation is submitted at once. For a listed object the later steps change nothing, so they are harmless
-//! after an abort, while the range stays locked. Like any write, they uncover the rest of an unlisted object.
+//! For a listed object, the steps after the first deallocation change nothing, so they are harmless after an abort, while
+//! the range stays locked. Like any write, they uncover the rest of an unlisted object.
 //!
 //! An image with mirror snapshots needs [other steps](crate::mirrored), which begin with queries. The first deallocation
 //! after a change of the header therefore waits until that has been read. To the shard, such a delay looks like a slow OSD.

@@ -10,6 +10,7 @@ use lusd_block::shard::ShardContext;
 use lusd_completion::CompletionQueue;
 use lusd_scsi::BlockSize;
 
+use crate::atomic::compare_and_write;
 use crate::gateway::{Gateway, limits, until};
 use crate::initiator::{Command, pattern};
 
@@ -52,13 +53,13 @@ fn zero_detection_writes_allocated_blocks_short_writes_and_data() {
 /// The query that is in flight, with its queue and its token.
 type Query = Arc<Mutex<Option<(Arc<CompletionQueue>, u64)>>>;
 
-/// A back end whose queries wait for the test, and which accepts no other operation. Each preparation holds the
+/// A back end whose queries and reads wait for the test, and which accepts no other operation. Each preparation holds the
 /// second field.
 struct SlowQueries(Query, Arc<()>);
 
 impl Backend for SlowQueries {
     fn submit(&self, shard: &ShardContext, op: Primitive, token: u64) -> Submitted {
-        assert!(matches!(op, Primitive::Hole { .. }), "the write has started");
+        assert!(matches!(op, Primitive::Hole { .. } | Primitive::Read { .. }), "the write has started");
         *self.0.lock().unwrap() = Some((shard.queue.clone(), token));
         Submitted::Pending
     }
@@ -96,16 +97,19 @@ fn zeroes_are_not_written_after_an_abort_or_a_loss_of_the_lu_during_their_query(
 }
 
 #[test]
-fn snapshots_wait_for_zeroes_from_their_query_until_their_end() {
-    let (gateway, query, prepared) = (Gateway::start(limits(), 1), Query::default(), Arc::new(()));
-    let unit = gateway.unit(64 << 20, BlockSize::B512, SlowQueries(query.clone(), prepared.clone()));
-    unit.set_detect_zeroes(true);
-    gateway.publish_luns(&[(0, &unit)]);
-    let (mut host, idle) = (gateway.session(), Arc::strong_count(&prepared));
-    let tag = host.submit(&Command::write(0, &vec![0; 64 << 10]).all_immediate());
-    until("the write is announced", || Arc::strong_count(&prepared) == idle + 1);
-    assert_eq!(host.abort(0, tag), 0);
-    let (queue, token) = query.lock().unwrap().take().unwrap();
-    queue.complete(token, Ok(()));
-    until("the announcement has ended", || Arc::strong_count(&prepared) == idle);
+fn snapshots_wait_for_a_change_from_its_query_or_read_until_its_end() {
+    for change in [Command::write(0, &vec![0; 64 << 10]), compare_and_write(0, &[0; 512], &[1; 512])] {
+        let (gateway, query, prepared) = (Gateway::start(limits(), 1), Query::default(), Arc::new(()));
+        let unit = gateway.unit(64 << 20, BlockSize::B512, SlowQueries(query.clone(), prepared.clone()));
+        unit.set_detect_zeroes(true);
+        gateway.publish_luns(&[(0, &unit)]);
+        let (mut host, idle) = (gateway.session(), Arc::strong_count(&prepared));
+        let tag = host.submit(&change.all_immediate());
+        until("the first step is in flight", || query.lock().unwrap().is_some());
+        assert_eq!(host.abort(0, tag), 0);
+        assert_eq!(Arc::strong_count(&prepared), idle + 1);
+        let (queue, token) = query.lock().unwrap().take().unwrap();
+        queue.complete(token, Ok(()));
+        until("the announcement has ended", || Arc::strong_count(&prepared) == idle);
+    }
 }

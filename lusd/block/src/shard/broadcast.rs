@@ -23,6 +23,7 @@ use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::Instant;
 
 use super::in_flight::InFlight;
+use crate::backend::Preparation;
 use crate::gate::stall::StallDetector;
 use crate::lu::Unit;
 use crate::stale::limits::PEER_RELEASE_TIMEOUT;
@@ -37,6 +38,9 @@ struct Requests {
     sequence: u64,
     /// LUs whose operations are to be range-locked, without duplicates.
     units: Vec<Arc<Unit>>,
+    /// Make the snapshots of `units` wait. A stalled shard does not delay the response to a fence, although it may be
+    /// about to submit a write of the fenced host.
+    preparations: Vec<Preparation>,
     /// One sender for each pending range lock request; dropping it wakes the requester. The senders are dropped once
     /// other daemons have finished or cancelled their in-flight I/O for any aborted EXTENDED COPY.
     completions: Vec<mpsc::Sender<()>>,
@@ -69,6 +73,7 @@ impl Mailbox {
         }
         if !requests.units.iter().any(|other| Arc::ptr_eq(other, unit)) {
             requests.units.push(unit.clone());
+            requests.preparations.extend(unit.prepare_write());
         }
         let (completion, completed) = mpsc::channel(1);
         requests.completions.push(completion);
@@ -157,7 +162,7 @@ impl ShardBroadcast {
         let mailbox = &self.0[shard];
         mailbox.requests().is_open = true;
         loop {
-            let Requests { sequence, units, completions, queries, .. } = {
+            let Requests { sequence, units, preparations, completions, queries, .. } = {
                 let mut requests = mailbox.requests();
                 let next = Requests { is_open: true, sequence: requests.sequence, ..Requests::default() };
                 std::mem::replace(&mut *requests, next)
@@ -169,6 +174,7 @@ impl ShardBroadcast {
                 })),
                 None => drop(completions),
             }
+            drop(preparations);
             mailbox.done.update(|done| *done = sequence);
             for query in queries {
                 // The requester may have timed out.
@@ -186,6 +192,7 @@ impl ShardBroadcast {
             requests.is_open = false;
             requests.queries.clear();
             requests.completions.clear();
+            requests.preparations.clear();
         }
         mailbox.done.update(|done| *done = u64::MAX);
     }
@@ -196,12 +203,61 @@ mod tests {
     use lusd_scsi::{AccessState, Identity, LogicalUnit, LogicalUnitConfig};
 
     use super::*;
+    use crate::backend::context::ShardContext;
+    use crate::backend::{self, Backend, BackendFuture, Primitive, Submitted};
+    use crate::gate::LuEpoch;
+
+    fn unit() -> Arc<Unit> {
+        let scsi = LogicalUnitConfig::new(Identity::new([7; 16]), 1 << 20);
+        let scsi = LogicalUnit::new(scsi, AccessState::BecomingReady).unwrap();
+        Unit::new(lus_map::LuId(uuid::Uuid::from_u128(7)), "ram:x".to_owned(), scsi, 1)
+    }
+
+    /// A back end without I/O. Each preparation holds its field.
+    struct Prepared(Arc<()>);
+
+    impl Backend for Prepared {
+        fn submit(&self, _: &ShardContext, _: Primitive, _: u64) -> Submitted {
+            unreachable!("the test sends no command")
+        }
+
+        fn prepare_write(&self) -> Option<Preparation> {
+            Some(Box::new(self.0.clone()))
+        }
+
+        fn extents(&self, _: u64, _: u64) -> BackendFuture<Vec<(u64, u64)>> {
+            unreachable!("the test sends no command")
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn snapshots_wait_after_a_fence_until_a_stalled_shard_resumes_or_exits() {
+        for resumes in [true, false] {
+            let (unit, prepared) = (unit(), Arc::new(()));
+            unit.serve(LuEpoch(1), backend::shared(Prepared(prepared.clone())));
+            let idle = Arc::strong_count(&prepared);
+            let (broadcast, stall_detector) = (ShardBroadcast::new(2), StallDetector::new(2));
+            broadcast.0[1].requests().is_open = true;
+            let now = std::time::Instant::now();
+            stall_detector.heartbeat(1, now);
+            stall_detector.scan(0, now + Duration::from_secs(2));
+            for _ in 0..2 {
+                broadcast.lock_ranges(&unit, &stall_detector).await;
+                assert_eq!(Arc::strong_count(&prepared), idle + 1);
+            }
+            if resumes {
+                let serving = broadcast.serve(1, |_| None::<std::future::Ready<()>>, Vec::new);
+                tokio::time::timeout(POLL_INTERVAL, serving).await.expect_err("serve never returns");
+            } else {
+                broadcast.close(1);
+            }
+            assert_eq!(Arc::strong_count(&prepared), idle);
+        }
+    }
 
     #[tokio::test(start_paused = true)]
     async fn listing_in_flight_operations_reports_the_running_shards_that_do_not_answer() {
-        let scsi = LogicalUnitConfig::new(Identity::new([7; 16]), 1 << 20);
-        let scsi = LogicalUnit::new(scsi, AccessState::BecomingReady).unwrap();
-        let unit = Unit::new(lus_map::LuId(uuid::Uuid::from_u128(7)), "ram:x".to_owned(), scsi, 1);
+        let unit = unit();
         let list = || {
             let (unit, since) = (unit.clone(), std::time::Instant::now());
             vec![InFlight {

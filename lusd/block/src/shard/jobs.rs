@@ -77,6 +77,7 @@ impl Shard {
             range: work.op.exclusive_range(),
             stop: stop.clone(),
         });
+        let preparation = unit.prepare_write();
         self.spawn(async move {
             let (epoch, stall_bound) = (permit.epoch(), shard.service.stall_bound);
             let job = Job { steps: &shard.steps, unit: &unit, epoch, entry, stall_bound, stop: &stopped };
@@ -90,7 +91,7 @@ impl Shard {
                 Ok(_) => Outcome::Done(Ok(Bytes::new())),
                 Err(failure) => failure.into(),
             });
-            drop((charge, registration));
+            drop((charge, registration, preparation));
             inbox.push(tag, outcome);
         });
         Started::Stoppable(stop)

@@ -302,7 +302,7 @@ impl Shard {
                     op.lock_range();
                 }
                 if !matches!(op.then, Continuation::Answer) && op.op.modifies() {
-                    op.preparation = unit.backend().as_ref().and_then(|backend| backend.prepare_write());
+                    op.preparation = unit.prepare_write();
                 }
                 self.track(op, token);
                 Started::Pending
