@@ -121,6 +121,12 @@ pub trait Backend: Any + Send + Sync {
         None
     }
 
+    /// Announces that a stalled shard may be about to submit or to prepare a change. Snapshots that begin later wait
+    /// until the result is dropped, and then for the changes that have been prepared meanwhile.
+    fn announce_stall(&self) -> Option<Preparation> {
+        None
+    }
+
     /// The allocated extents of a byte range as (offset, length), in ascending order, for GET LBA STATUS.
     fn extents(&self, offset: u64, len: u64) -> BackendFuture<Vec<(u64, u64)>>;
 

@@ -211,7 +211,7 @@ impl Gate {
     /// stall flag.
     #[inline(always)]
     fn blocked_by_stall(&self, shard: usize, stall_detector: &StallDetector) -> bool {
-        stall_detector.any() && stall_detector.blocks_entry(shard, |other| self.in_flight[other].total() > 0)
+        stall_detector.any() && stall_detector.blocks_entry(shard, |other| self.is_entered_by(other))
     }
 
     /// Locks `ranges` for the in-flight operation that holds `permit`, so that later overlapping operations are blocked
@@ -347,6 +347,12 @@ impl Gate {
     /// Returns the ownership epoch under which this daemon last started serving the LU.
     pub fn epoch(&self) -> LuEpoch {
         split(self.state.load(SeqCst)).0
+    }
+
+    /// Returns whether `shard` has an operation in flight.
+    #[inline]
+    pub(crate) fn is_entered_by(&self, shard: usize) -> bool {
+        self.in_flight[shard].total() > 0
     }
 
     /// Returns the number of operations in flight on all shards.

@@ -17,7 +17,7 @@ use crate::{
     cluster::text,
     error::{check, cstring, name_cstring},
     pool_limit::blocking_in,
-    preparations::{Preparation, Preparations},
+    preparations::{Preparation, Unsubmitted},
     quiesce::QuiesceWatch,
     reaper,
 };
@@ -72,7 +72,7 @@ pub(crate) struct Inner {
     is_taking_snapshot: AtomicBool,
     update_watch: OnceLock<UpdateWatch>,
     pub(crate) quiesce_watch: OnceLock<Arc<QuiesceWatch>>,
-    pub(crate) preparations: Arc<Preparations>,
+    pub(crate) unsubmitted: Unsubmitted,
     name: String,
     id: String,
     layout: Layout,
@@ -225,7 +225,7 @@ impl Inner {
             is_taking_snapshot: AtomicBool::new(false),
             update_watch: OnceLock::new(),
             quiesce_watch: OnceLock::new(),
-            preparations: Arc::default(),
+            unsubmitted: Unsubmitted::default(),
             name,
             id,
             layout: Layout { object_size: 0, stripe_unit: 0, stripe_count: 0 },
@@ -425,7 +425,13 @@ impl Image {
 
     /// Announces a write that is submitted later, or in several steps, so that the next snapshot contains it.
     pub fn prepare_write(&self) -> Preparation {
-        self.inner.preparations.begin()
+        self.inner.unsubmitted.writes.begin()
+    }
+
+    /// Announces a stalled thread, which may submit or prepare a write when it resumes. The next snapshot contains that
+    /// write.
+    pub fn announce_stall(&self) -> Preparation {
+        self.inner.unsubmitted.stalls.begin()
     }
 
     /// Subscribes to header changes: a resize, a snapshot or a broken lock. Each notification carries the size, which

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 #[derive(Default)]
 struct Numbers {
@@ -10,14 +10,31 @@ struct Numbers {
     open: BTreeSet<u64>,
 }
 
-/// The open preparations of one image.
+/// What a snapshot of one image waits for before its flush.
+#[derive(Default)]
+pub(crate) struct Unsubmitted {
+    /// Stalled threads, which may begin a write when they resume.
+    pub(crate) stalls: Arc<Preparations>,
+    pub(crate) writes: Arc<Preparations>,
+}
+
+impl Unsubmitted {
+    /// Blocks until the threads that are stalled now have resumed, and the writes that are open then have ended. Returns
+    /// false if that takes longer than `timeout`.
+    pub(crate) fn wait(&self, timeout: Duration) -> bool {
+        let begun = Instant::now();
+        self.stalls.wait(timeout) && self.writes.wait(timeout.saturating_sub(begun.elapsed()))
+    }
+}
+
+/// A set of open preparations.
 #[derive(Default)]
 pub(crate) struct Preparations {
     numbers: Mutex<Numbers>,
     ended: Condvar,
 }
 
-/// A write of several steps. Until this value is dropped, snapshots that begin after its creation wait.
+/// A write of several steps, or a stalled thread. Until this value is dropped, snapshots that begin after its creation wait.
 pub struct Preparation {
     all: Arc<Preparations>,
     number: u64,
@@ -37,7 +54,7 @@ impl Preparations {
     }
 
     /// Blocks until the preparations that are open now have ended. Returns false if that takes longer than `timeout`.
-    pub(crate) fn wait(&self, timeout: Duration) -> bool {
+    fn wait(&self, timeout: Duration) -> bool {
         let numbers = self.numbers();
         let first_later = numbers.next;
         let is_open = |numbers: &mut Numbers| numbers.open.first().is_some_and(|first| *first < first_later);
@@ -66,6 +83,23 @@ mod tests {
         std::thread::scope(|scope| {
             scope.spawn(move || drop(second));
             assert!(all.wait(Duration::from_secs(60)));
+        });
+    }
+
+    #[test]
+    #[expect(clippy::disallowed_methods, reason = "blocks the test's thread, not a shard")]
+    fn wait_includes_the_write_that_a_stalled_thread_begins_when_it_resumes() {
+        let (unsubmitted, pause) = (Unsubmitted::default(), Duration::from_millis(100));
+        let stall = unsubmitted.stalls.begin();
+        std::thread::scope(|scope| {
+            let snapshot = scope.spawn(|| unsubmitted.wait(Duration::from_secs(60)));
+            std::thread::sleep(pause);
+            let write = unsubmitted.writes.begin();
+            drop(stall);
+            std::thread::sleep(pause);
+            assert!(!snapshot.is_finished());
+            drop(write);
+            assert!(snapshot.join().unwrap());
         });
     }
 }

@@ -101,8 +101,7 @@ type Flush = (mpsc::SyncSender<()>, Arc<Inner>);
 /// Waits for the writes that have been submitted, and returns the result of the quiesce.
 fn flush(image: &Arc<Inner>) -> c_int {
     let begun = Instant::now();
-    // A preparation can stand for a stalled thread, which begins its own when it resumes. The second wait covers those.
-    if !(0..2).all(|_| image.preparations.wait(SNAPSHOT_FLUSH_TIMEOUT.saturating_sub(begun.elapsed()))) {
+    if !image.unsubmitted.wait(SNAPSHOT_FLUSH_TIMEOUT) {
         return refuse(image);
     }
     let (sender, flushed) = mpsc::sync_channel(1);

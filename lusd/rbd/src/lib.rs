@@ -102,6 +102,10 @@ impl Backend for RbdBackend {
         Some(Box::new(self.image.prepare_write()))
     }
 
+    fn announce_stall(&self) -> Option<Preparation> {
+        Some(Box::new(self.image.announce_stall()))
+    }
+
     fn extents(&self, offset: u64, len: u64) -> BackendFuture<Vec<(u64, u64)>> {
         let (image, fence) = (self.image.clone(), self.stored.check_fence());
         Box::pin(async move {

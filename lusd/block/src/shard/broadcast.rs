@@ -38,9 +38,8 @@ struct Requests {
     sequence: u64,
     /// LUs whose operations are to be range-locked, without duplicates.
     units: Vec<Arc<Unit>>,
-    /// Make the snapshots of `units` wait. A stalled shard does not delay the response to a fence, although it may be
-    /// about to submit a write of the fenced host.
-    preparations: Vec<Preparation>,
+    /// Delay snapshots until the shard resumes. See [`Mailbox::delay_snapshots`].
+    stalls: Vec<Preparation>,
     /// One sender for each pending range lock request; dropping it wakes the requester. The senders are dropped once
     /// other daemons have finished or cancelled their in-flight I/O for any aborted EXTENDED COPY.
     completions: Vec<mpsc::Sender<()>>,
@@ -73,13 +72,23 @@ impl Mailbox {
         }
         if !requests.units.iter().any(|other| Arc::ptr_eq(other, unit)) {
             requests.units.push(unit.clone());
-            requests.preparations.extend(unit.prepare_write());
         }
         let (completion, completed) = mpsc::channel(1);
         requests.completions.push(completion);
         requests.sequence += 1;
         self.wakeup.notify_one();
         Some((requests.sequence, completed))
+    }
+
+    /// Makes snapshots of `unit` wait until the shard resumes. The response to a fence does not wait for a stalled
+    /// shard, although that may be about to submit a write of the fenced host.
+    fn delay_snapshots(&self, unit: &Unit) {
+        let mut requests = self.requests();
+        if requests.is_open {
+            requests.stalls.extend(unit.backend().as_ref().and_then(|backend| backend.announce_stall()));
+            // The shard may have resumed already.
+            self.wakeup.notify_one();
+        }
     }
 
     /// Requests the shard's in-flight operations. Returns `None` if the shard is not running.
@@ -119,6 +128,9 @@ impl ShardBroadcast {
                 if is_stalled {
                     break;
                 }
+            }
+            if is_stalled && unit.gate.is_entered_by(shard) {
+                mailbox.delay_snapshots(unit);
             }
             // Wait for any other daemon that is executing I/O for an aborted EXTENDED COPY. After this timeout, that
             // daemon has dropped the I/O by itself, or is dead.
@@ -162,7 +174,7 @@ impl ShardBroadcast {
         let mailbox = &self.0[shard];
         mailbox.requests().is_open = true;
         loop {
-            let Requests { sequence, units, preparations, completions, queries, .. } = {
+            let Requests { sequence, units, stalls, completions, queries, .. } = {
                 let mut requests = mailbox.requests();
                 let next = Requests { is_open: true, sequence: requests.sequence, ..Requests::default() };
                 std::mem::replace(&mut *requests, next)
@@ -174,7 +186,7 @@ impl ShardBroadcast {
                 })),
                 None => drop(completions),
             }
-            drop(preparations);
+            drop(stalls);
             mailbox.done.update(|done| *done = sequence);
             for query in queries {
                 // The requester may have timed out.
@@ -192,7 +204,7 @@ impl ShardBroadcast {
             requests.is_open = false;
             requests.queries.clear();
             requests.completions.clear();
-            requests.preparations.clear();
+            requests.stalls.clear();
         }
         mailbox.done.update(|done| *done = u64::MAX);
     }
@@ -210,18 +222,18 @@ mod tests {
     fn unit() -> Arc<Unit> {
         let scsi = LogicalUnitConfig::new(Identity::new([7; 16]), 1 << 20);
         let scsi = LogicalUnit::new(scsi, AccessState::BecomingReady).unwrap();
-        Unit::new(lus_map::LuId(uuid::Uuid::from_u128(7)), "ram:x".to_owned(), scsi, 1)
+        Unit::new(lus_map::LuId(uuid::Uuid::from_u128(7)), "ram:x".to_owned(), scsi, 2)
     }
 
-    /// A back end without I/O. Each preparation holds its field.
-    struct Prepared(Arc<()>);
+    /// A back end without I/O. Each announcement of a stall holds its field.
+    struct Stalls(Arc<()>);
 
-    impl Backend for Prepared {
+    impl Backend for Stalls {
         fn submit(&self, _: &ShardContext, _: Primitive, _: u64) -> Submitted {
             unreachable!("the test sends no command")
         }
 
-        fn prepare_write(&self) -> Option<Preparation> {
+        fn announce_stall(&self) -> Option<Preparation> {
             Some(Box::new(self.0.clone()))
         }
 
@@ -233,25 +245,27 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn snapshots_wait_after_a_fence_until_a_stalled_shard_resumes_or_exits() {
         for resumes in [true, false] {
-            let (unit, prepared) = (unit(), Arc::new(()));
-            unit.serve(LuEpoch(1), backend::shared(Prepared(prepared.clone())));
-            let idle = Arc::strong_count(&prepared);
+            let (unit, stalls) = (unit(), Arc::new(()));
+            unit.serve(LuEpoch(1), backend::shared(Stalls(stalls.clone())));
+            let idle = Arc::strong_count(&stalls);
             let (broadcast, stall_detector) = (ShardBroadcast::new(2), StallDetector::new(2));
             broadcast.0[1].requests().is_open = true;
             let now = std::time::Instant::now();
             stall_detector.heartbeat(1, now);
             stall_detector.scan(0, now + Duration::from_secs(2));
-            for _ in 0..2 {
-                broadcast.lock_ranges(&unit, &stall_detector).await;
-                assert_eq!(Arc::strong_count(&prepared), idle + 1);
-            }
+            broadcast.lock_ranges(&unit, &stall_detector).await;
+            assert_eq!(Arc::strong_count(&stalls), idle, "the shard has no I/O on the LU");
+            let permit = unit.gate.enter(1).unwrap();
+            broadcast.lock_ranges(&unit, &stall_detector).await;
+            assert_eq!(Arc::strong_count(&stalls), idle + 1);
+            let _ = unit.gate.leave(permit);
             if resumes {
                 let serving = broadcast.serve(1, |_| None::<std::future::Ready<()>>, Vec::new);
                 tokio::time::timeout(POLL_INTERVAL, serving).await.expect_err("serve never returns");
             } else {
                 broadcast.close(1);
             }
-            assert_eq!(Arc::strong_count(&prepared), idle);
+            assert_eq!(Arc::strong_count(&stalls), idle);
         }
     }
 
