@@ -127,8 +127,10 @@ class Planted(Runs):
 
     def test_an_interruption_ends_everything(self):
         child = subprocess.Popen(self.words("planted", "--filter", "planted/hangs", "--filter-out", "timeout"), stdout=subprocess.PIPE, text=True)
-        end = time.monotonic() + 20
-        while not processes_with(b"sleep\x00600") and time.monotonic() < end:
+        self.addCleanup(child.terminate)
+        end = time.monotonic() + 180
+        while not processes_with(b"sleep\x00600"):
+            self.assertLess(time.monotonic(), end, "the job did not start")
             time.sleep(0.1)
         child.send_signal(signal.SIGTERM)
         printed, _ = child.communicate(timeout=60)
