@@ -27,6 +27,9 @@ BOOT_SECONDS = {"kvm": 25, "tcg": 400}
 PROCESSOR = {"kvm": "host", "tcg": "Nehalem"}
 # The emulator would keep up to 1 GiB of translated code.
 ACCELERATOR = {"kvm": "kvm", "tcg": "tcg,tb-size=192"}
+# Linux divides the CPUs among sessions, and each Ceph daemon has its own. With only an equal share, an emulated guest
+# misses its kernel's timeouts on a busy machine. Raising the priority needs root.
+NICE = -6
 QUIT_SECONDS = 10
 POLL_SECONDS = 0.2
 # <linux/kvm.h>
@@ -163,6 +166,8 @@ def _boot(folder, words, kind, public):
     agent.make_line(folder)
     with open(folder / "qemu.log", "wb") as log:
         child = subprocess.Popen(words, cwd=folder, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True, pass_fds=fds)
+    with contextlib.suppress(OSError):
+        pathlib.Path(f"/proc/{child.pid}/autogroup").write_text(str(NICE))
     end = time.monotonic() + BOOT_SECONDS[kind]
     while not agent.answers(folder):
         if child.poll() is not None:
