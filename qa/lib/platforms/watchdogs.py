@@ -30,6 +30,8 @@ def watchdogs(bed: Testbed) -> None:
     host, images = bed.host, [bed.create() for _ in range(5)]
     bed.put("/etc/multipath/conf.d/keys.conf", "defaults {\n" + _from_manual(r"^ +(reservation_key .*)$") + "\n}\n")
     host.do("multipathd reconfigure")
+    # Each check opens the paths for writing, after which udev would probe them. An emulated machine cannot keep up.
+    host.do("""echo 'OPTIONS:="nowatch"' >/etc/udev/rules.d/99-nowatch.rules; udevadm control --reload""")
     bed.login()
     scsi, mpath, sbd, sbd_defaults, sanlock = map(bed.map_of, images)
     try:
