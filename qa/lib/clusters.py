@@ -3,6 +3,7 @@
 import contextlib
 import json
 import pathlib
+import shutil
 import signal
 import subprocess
 import sys
@@ -50,6 +51,13 @@ class Cluster(qa.Cluster):
         try:
             with ports.hold_running(vstart.Cluster(path).state["port_base"]):
                 yield cls(_vstart_env(path))
+        except Exception:
+            kept = path.with_name(f"{name}-logs")
+            shutil.rmtree(kept, ignore_errors=True)
+            with contextlib.suppress(OSError):
+                shutil.copytree(path / "log", kept)
+                qa.say(f"the cluster's logs are in {kept}")
+            raise
         finally:
             qa.end_children()
             qa.run([VSTART, "destroy", "--dir", path], check=False, timeout=60)
