@@ -10,7 +10,7 @@ struct Numbers {
     open: BTreeSet<u64>,
 }
 
-/// What a snapshot of one image waits for before its flush.
+/// The stalled threads and unsubmitted writes for which a snapshot of one image waits before its flush.
 #[derive(Default)]
 pub(crate) struct Unsubmitted {
     /// Stalled threads, which may begin a write when they resume.
