@@ -32,11 +32,12 @@ use lusd_control::map::reconnect::Reconnector;
 use lusd_control::map::register::{self, EndReason, Registration};
 use lusd_control::map::rolling_restart::RollingRestart;
 use lusd_control::map::view::LocalDaemon;
-use lusd_control::map::{location, secrets};
+use lusd_control::map::{location, restored, secrets};
 use lusd_control::mgr_reporter::MgrReporter;
 use lusd_control::portals::{self, PortalFinder};
 use lusd_control::rados::Rados;
 use lusd_control::rados::clients::DataClient;
+use lusd_control::rados::fencer::Fencer;
 use lusd_control::rados::librbd::{self, Ceph};
 use lusd_control::withdrawal::Withdrawal;
 use lusd_nvme_tcp::ports::Ports;
@@ -663,7 +664,13 @@ impl Running {
         if let EndReason::Replaced(_) = reason
             && let Ok(pool) = self.control.pool(&self.config.pool, None).await
         {
-            lusd_control::map::restored::protect(MapStore::open(&pool), &self.plane.map_watch().map()).await;
+            let before = self.plane.map_watch().map();
+            let control = librbd::client(self.control.clone())?;
+            let fencer = Arc::new(Fencer::new(control, self.config.blocklist_expire));
+            tokio::join!(
+                restored::protect(MapStore::open(&pool), &before),
+                restored::fence_unlisted(MapStore::open(&pool), &fencer, &before, self.plane.key()),
+            );
         }
         // A restore is no failure of the daemon, and must not lengthen its next pause.
         let earlier = earlier.filter(|_| !matches!(reason, EndReason::Replaced(_)));

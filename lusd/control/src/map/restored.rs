@@ -1,18 +1,20 @@
-//! When the LUS map is replaced by another one, keeps a LUN number that a host has cached from pointing to a different
-//! disk.
+//! What a daemon does before it restarts, when the LUS map was replaced by another one. It keeps a LUN number that a host
+//! has cached from pointing to a different disk, and fences its RADOS clients if the new map does not list them.
 //!
-//! `lus map restore` does the same if it can read the old map. If the old map was lost, only the running daemons still
-//! have a copy.
+//! `lus map restore` takes care of both if it can read the old map. If the old map was lost, only the running daemons
+//! still have a copy.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use lus_map::change::restore::{conflicts, protect_luns};
-use lus_map::{Iqn, LusMap};
+use lus_map::{ClientAddr, InstanceKey, Iqn, LusMap};
 use lus_map_store::{LoginStore, MapStore, StoreError};
 use tracing::{error, warn};
 
-/// After the LUS map is replaced, the daemon makes sure that no LUN number that a host has cached points to a different
-/// disk. This is the timeout for that step, which delays the daemon's restart.
+use crate::rados::fencer::Fencer;
+
+/// The timeout of each of these steps, which delay the daemon's restart.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Applies [`protect_luns`] to the new map in `store`, so that no LUN number that a host cached under the old map
@@ -41,4 +43,29 @@ async fn try_protect(store: &MapStore, before: &LusMap) -> Result<(), StoreError
     }
     while store.update(|map, origin| protect_luns(map, origin, before, &logins)).await?.changed() {}
     Ok(())
+}
+
+/// Fences the data clients that the instance `me` has in the old map `before`, except those that the new map in `store`
+/// lists. The next instance fences only the listed ones. Any other would keep its exclusive locks, and the next owner
+/// would take it for a client outside LUS, unless the LU's record happened to name it.
+///
+/// `store` must not have read an earlier map, and `fencer` must not protect the data clients.
+pub async fn fence_unlisted(store: MapStore, fencer: &Arc<Fencer>, before: &LusMap, me: &InstanceKey) {
+    let Some(instance) = before.instance(&me.id, me.up_from) else { return };
+    let fence = async {
+        let map = store.load().await.ok();
+        let is_listed = |addr: &ClientAddr| {
+            map.iter()
+                .flat_map(|map| map.daemons())
+                .any(|daemon| daemon.unfenced().any(|known| known == addr))
+        };
+        let clients = instance.data_addrs.iter().chain(&instance.to_fence);
+        fencer.fence_all(clients.filter(|addr| !is_listed(addr)).cloned().collect()).await
+    };
+    let error = match tokio::time::timeout(TIMEOUT, fence).await {
+        Ok(Ok(_)) => return,
+        Ok(Err(error)) => error.to_string(),
+        Err(_) => "RADOS does not answer".to_owned(),
+    };
+    error!(%error, "cannot fence the clients that the new map does not list; health reports any lock that they keep");
 }

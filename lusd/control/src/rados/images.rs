@@ -33,7 +33,7 @@ const BATCH_MAX: usize = 2048;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ImageUnavailable {
     /// No image with this id exists any more.
-    #[error("its image {} is gone; the logical unit can only be removed: {}", .0, remove(.0))]
+    #[error("its image {} is gone; if its data is in another image now: {}; otherwise remove the logical unit: {}", .0, take_other(.0), remove(.0))]
     Gone(ImageSpec),
     /// The image was removed, and a different image now has its name.
     #[error("its image {} was removed and recreated, so it is a different disk; to serve the new image: {}", .0, add_again(.0))]
@@ -58,6 +58,10 @@ fn remove(image: &ImageSpec) -> String {
 
 fn add_again(image: &ImageSpec) -> String {
     command!("lus lu rm {} --keep-image --yes-i-really-mean-it && lus lu add {}", image, image)
+}
+
+fn take_other(image: &ImageSpec) -> String {
+    command!("lus lu reacquire {} --image POOL/IMAGE", image)
 }
 
 fn take_new(image: &ImageSpec) -> String {
