@@ -669,7 +669,7 @@ impl Running {
             let fencer = Arc::new(Fencer::new(control, self.config.blocklist_expire));
             tokio::join!(
                 restored::protect(MapStore::open(&pool), &before),
-                restored::fence_unlisted(MapStore::open(&pool), &fencer, &before, self.plane.key()),
+                restored::fence_unlisted(MapStore::open(&pool), &fencer, &before),
             );
         }
         // A restore is no failure of the daemon, and must not lengthen its next pause.

@@ -1,5 +1,5 @@
 //! What a daemon does before it restarts, when the LUS map was replaced by another one. It keeps a LUN number that a host
-//! has cached from pointing to a different disk, and fences its RADOS clients if the new map does not list them.
+//! has cached from pointing to a different disk, and fences the daemons' RADOS clients that the new map lacks.
 //!
 //! `lus map restore` takes care of both if it can read the old map. If the old map was lost, only the running daemons
 //! still have a copy.
@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lus_map::change::restore::{conflicts, protect_luns};
-use lus_map::{ClientAddr, InstanceKey, Iqn, LusMap};
+use lus_map::{ClientAddr, Iqn, LusMap};
 use lus_map_store::{LoginStore, MapStore, StoreError};
 use tracing::{error, warn};
 
@@ -45,13 +45,13 @@ async fn try_protect(store: &MapStore, before: &LusMap) -> Result<(), StoreError
     Ok(())
 }
 
-/// Fences the data clients that the instance `me` has in the old map `before`, except those that the new map in `store`
-/// lists. The next instance fences only the listed ones. Any other would keep its exclusive locks, and the next owner
-/// would take it for a client outside LUS, unless the LU's record happened to name it.
+/// Fences the data clients in the old map `before`, except those that the new map in `store` lists. The daemons' next
+/// instances fence only the listed ones. Any other would keep its exclusive locks, and the next owner would take it for
+/// a client outside LUS, unless the LU's record happened to name it.
 ///
-/// `store` must not have read an earlier map, and `fencer` must not protect the data clients.
-pub async fn fence_unlisted(store: MapStore, fencer: &Arc<Fencer>, before: &LusMap, me: &InstanceKey) {
-    let Some(instance) = before.instance(&me.id, me.up_from) else { return };
+/// The clients of other daemons are included, because a daemon may have died while the map was lost. All instances of
+/// the old map end anyway. `store` must not have read an earlier map, and `fencer` must not protect the data clients.
+pub async fn fence_unlisted(store: MapStore, fencer: &Arc<Fencer>, before: &LusMap) {
     let fence = async {
         let map = store.load().await.ok();
         let is_listed = |addr: &ClientAddr| {
@@ -59,7 +59,7 @@ pub async fn fence_unlisted(store: MapStore, fencer: &Arc<Fencer>, before: &LusM
                 .flat_map(|map| map.daemons())
                 .any(|daemon| daemon.unfenced().any(|known| known == addr))
         };
-        let clients = instance.data_addrs.iter().chain(&instance.to_fence);
+        let clients = before.daemons().flat_map(|daemon| daemon.data_addrs.iter().chain(&daemon.to_fence));
         fencer.fence_all(clients.filter(|addr| !is_listed(addr)).cloned().collect()).await
     };
     let error = match tokio::time::timeout(TIMEOUT, fence).await {

@@ -209,7 +209,7 @@ impl ImportArgs {
         let map = session.map().await?;
         for spec in plan.disks.keys() {
             let pool = image::pool(&session.cluster, spec).await?;
-            for lock in create::foreign_locks(&pool, &map, &LuName::Rbd(spec.clone())).await? {
+            for lock in create::foreign_locks(session, &pool, &map, &LuName::Rbd(spec.clone())).await? {
                 reply = reply.note(lock);
             }
         }

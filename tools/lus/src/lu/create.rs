@@ -10,10 +10,10 @@ use lus_map::{Backend, BlockSize, Holder, ImageSpec, Lu, LuId, LuName, LusMap, R
 use lusd_ceph::{CreateOptions, Errno, Pool};
 use tokio::time::Instant;
 
-use super::Identity;
 use super::former::{self, Former};
 use super::release::{RELEASE_POLL, RELEASE_WAIT};
 use super::shape::Shape;
+use super::{Identity, takeover};
 use crate::cli::error::{Failure, Kind, Result};
 use crate::cli::output::Reply;
 use crate::cli::size::Size;
@@ -220,7 +220,7 @@ pub(super) async fn add(session: &Session, lu: &LuName, identity: &Identity) -> 
     let notes = notes
         .into_iter()
         .chain(encryption(&pool, spec).await)
-        .chain(foreign_locks(&pool, &changed.map, lu).await?);
+        .chain(foreign_locks(session, &pool, &changed.map, lu).await?);
     Ok(notes.fold(reply(&changed, lu, changed.message.clone()), Reply::note))
 }
 
@@ -255,19 +255,25 @@ pub(crate) async fn encryption(pool: &Pool, spec: &ImageSpec) -> Option<String> 
     })
 }
 
-/// Returns a note for each client outside of LUS that holds the image's lock.
-pub(crate) async fn foreign_locks(pool: &Pool, map: &LusMap, name: &LuName) -> Result<Vec<String>> {
+/// Returns a note for each client outside of LUS that holds the image's lock, unless it is fenced.
+pub(crate) async fn foreign_locks(
+    session: &Session,
+    pool: &Pool,
+    map: &LusMap,
+    name: &LuName,
+) -> Result<Vec<String>> {
     let Some(Backend::Rbd { image_id, .. }) = map.lu_named(name).map(|lu| &lu.backend) else {
         return Ok(Vec::new());
     };
-    let locks = image::locks(pool, image_id, map, None).await?;
-    Ok(locks
-        .iter()
-        .filter(|lock| lock.is_foreign())
-        .map(|lock| {
-            format!("image {name} is in use by {lock}: it will be served once that client releases it")
-        })
-        .collect())
+    let mut notes = Vec::new();
+    for lock in image::locks(pool, image_id, map, None).await? {
+        if lock.is_foreign() && !takeover::is_fenced(session, &lock).await {
+            notes.push(format!(
+                "image {name} is in use by {lock}: it will be served once that client releases it"
+            ));
+        }
+    }
+    Ok(notes)
 }
 
 /// Handles an LU that already exists. Succeeds if its size and identity match the request.

@@ -47,7 +47,14 @@ pub(super) async fn trash(session: &Session, name: &LuName, really: bool) -> Res
                     command!("lus lu reacquire {} --image POOL/IMAGE", name)
                 )));
             }
-            Some(ImageLocation::Trash { by: TrashSource::Removal, .. } | ImageLocation::Gone) | None => {
+            Some(ImageLocation::Gone) | None => {
+                return Err(Failure::not_found(format!(
+                    "its image {spec} is gone; if its data is in another image now: {}; otherwise remove the logical unit: {}",
+                    command!("lus lu reacquire {} --image POOL/IMAGE", name),
+                    command!("lus lu rm {} --yes-i-really-mean-it", name)
+                )));
+            }
+            Some(ImageLocation::Trash { by: TrashSource::Removal, .. }) => {
                 return Err(Failure::not_found(format!(
                     "its image {spec} is gone; the logical unit can only be removed: {}",
                     command!("lus lu rm {} --yes-i-really-mean-it", name)
