@@ -9,6 +9,7 @@ import logging
 import subprocess
 
 import packages
+import unpacked
 from teuthology import misc
 from teuthology.exceptions import ConfigError
 
@@ -37,7 +38,7 @@ def task(ctx, config):
         raise ConfigError(f"task install does not know {', '.join(unknown)}")
     missing = packages.missing(packages.CLUSTER)
     for key in ("packages", "extra_packages", "extra_system_packages"):
-        missing += [name for name in _debs(config.get(key)) if not _installed(name)]
+        missing += [name for name in _debs(config.get(key)) if not _installed(name) and not unpacked.has(name)]
     if missing:
         raise RuntimeError(f"missing packages: {' '.join(missing)}; install them: apt-get install --yes --no-install-recommends {' '.join(missing)}")
     log.info("all packages are there")
