@@ -83,6 +83,7 @@ LIMIT_SCRIPT = 600
 LIMIT_TESTS = 1800
 LIMIT_CHECK = 300
 LIMIT_SUITE = 1800
+# Also for optimized builds. At their low priority they get little CPU time while suites run.
 LIMIT_BACKGROUND = 3 * 3600
 LIMIT_SOAK_JOB = 5400
 LIMIT_SOAK = 12 * 3600
@@ -203,8 +204,8 @@ class Tiers:
             # The instrumented build takes far longer than the run.
             computing["fuzz"] = self._command(QA / "fuzz" / "run", "--seconds", "5", limit=LIMIT_BACKGROUND)
         # Checks that run alone would otherwise build it while nothing else runs.
-        load = self._command("nice", self._cargo, "build", "--locked", "--release", "-p", "lus-load", limit=LIMIT_CARGO)
-        last_release = self._command("nice", QA / "lib" / "build-released", LAST_RELEASE_COMMIT, limit=LIMIT_CARGO)
+        load = self._command("nice", self._cargo, "build", "--locked", "--release", "-p", "lus-load", limit=LIMIT_BACKGROUND)
+        last_release = self._command("nice", QA / "lib" / "build-released", LAST_RELEASE_COMMIT, limit=LIMIT_BACKGROUND)
         upgrade = self._suite("suite upgrade", "upgrade", "--filter", f"from/{LAST_RELEASE}", *_fragment("upgrade", "short"))
         jobs = [self._suite(f"suite {name}", name.split()[0], "--filter", job, *_fragment(name, fragment)) for name, (job, fragment) in FULL_JOBS.items()]
 
@@ -273,7 +274,7 @@ class Tiers:
 
     def _build_release(self) -> Step:
         words = ("nice", self._cargo, "build", "--locked", *build.arguments("release"))
-        return Step(BUILD_RELEASE, self._command(*words, limit=LIMIT_CARGO), beside=True, after=(BUILD,))
+        return Step(BUILD_RELEASE, self._command(*words, limit=LIMIT_BACKGROUND), beside=True, after=(BUILD,))
 
     def _suite(self, name: str, suite: str, *words: object, soak: bool = False) -> Step:
         limit, job_limit = (LIMIT_SOAK, LIMIT_SOAK_JOB) if soak else (LIMIT_SUITE, LIMIT_SUITE - 100)
