@@ -1,4 +1,4 @@
-//! What a daemon does before it restarts, when the LUS map was replaced by another one. It keeps a LUN number that a host
+//! A daemon's last steps before it restarts because the LUS map was replaced. The daemon keeps a LUN number that a host
 //! has cached from pointing to a different disk, and fences the daemons' RADOS clients that the new map lacks.
 //!
 //! `lus map restore` takes care of both if it can read the old map. If the old map was lost, only the running daemons
