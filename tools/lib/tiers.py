@@ -27,7 +27,7 @@ PYTHON = ("/usr/bin/python3", "-B")
 
 BUILD, BUILD_RELEASE, BUILD_LAST_RELEASE = "build", "build release", "build last release"
 # The version from which --full upgrades.
-LAST_RELEASE, LAST_RELEASE_COMMIT = "0.6", "bf0d36c"
+LAST_RELEASE, LAST_RELEASE_COMMIT = "0.7", "0f1fef5"
 
 # Suites that --full runs completely.
 FULL_SUITES = ("smoke", "clients", "auth", "durability")
