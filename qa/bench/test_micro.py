@@ -69,7 +69,7 @@ class Runs(unittest.TestCase):
             printed = io.StringIO()
             stack.enter_context(contextlib.redirect_stdout(printed))
             try:
-                status = micro._run(types.SimpleNamespace(save=save, only=only, format=format))
+                status = micro._run(types.SimpleNamespace(save=save, only=only, format=format, build_only=False))
             except micro.Failure as failure:
                 status = failure.what
             after = json.loads(path.read_text())["instructions"] if path.exists() else None

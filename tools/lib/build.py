@@ -53,10 +53,15 @@ def newest_profile():
     return max(times, key=times.get, default="dev")
 
 
+def release_arguments(*binaries: str) -> list[str]:
+    """Every optimized build selects the same packages, so that cargo resolves the same features and compiles each crate once."""
+    return ["--release", *(f"--package={name}" for name in (*BINARIES, "lus-load", "lus-micro")), *(f"--bin={name}" for name in binaries)]
+
+
 def arguments(profile):
     """The arguments of `cargo build` for the binaries."""
     if profile == "release":
-        return ["--release", *(word for name in BINARIES for word in ("-p", name))]
+        return release_arguments(*BINARIES, PORTAL_HELPER)
     # With --examples cargo includes the features of dev-dependencies, as it does for tests.
     return [*ALL_FEATURES, "--examples", *(word for name in (*BINARIES, PORTAL_HELPER) for word in ("--bin", name))]
 

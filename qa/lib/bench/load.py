@@ -134,7 +134,8 @@ class LusLoad:
 def lus_load_binary():
     """The path of lus-load, built."""
     cargo = build.require_cargo()
-    done = subprocess.run([cargo, "build", "--release", "-p", "lus-load"], cwd=qa.ROOT, env=build.environment(), stdin=subprocess.DEVNULL, stdout=2)
+    words = [cargo, "build", *build.release_arguments("lus-load")]
+    done = subprocess.run(words, cwd=qa.ROOT, env=build.environment(), stdin=subprocess.DEVNULL, stdout=2)
     if done.returncode != 0:
         raise qa.Failed("cannot build lus-load, see above")
     return build.bin_dir("release") / "lus-load"

@@ -52,8 +52,8 @@ class CephTools:
 
 
 def build_example() -> pathlib.Path:
-    """Builds the example. Selecting its package alone takes seconds, where the whole workspace would take minutes."""
-    words = ["cargo", "build", "--locked", "-p", "lusd-rados", "--example", "placement", "--manifest-path", qa.ROOT / "Cargo.toml"]
+    """Builds the example, unless tools/check or tools/vstart has done so."""
+    words = ["cargo", "build", "--locked", *build.ALL_FEATURES, "--example", "placement", "--manifest-path", qa.ROOT / "Cargo.toml"]
     qa.run(words, env=build.environment(), timeout=1200)
     return build.bin_dir("dev") / "examples" / "placement"
 
