@@ -11,6 +11,7 @@ import fcntl
 import json
 import os
 import pathlib
+import re
 import shlex
 import shutil
 import signal
@@ -45,6 +46,9 @@ class Skipped(Exception):
 # ---- running a check -------------------------------------------------------------------------------------------------------------------------------------
 
 _begun = time.monotonic()
+_health_codes_seen = set()
+# A raised code, in JSON or in plain text. A code that the advice for another one mentions does not count.
+_RAISED_CODE = re.compile(r'(?:"|\[[A-Z]+\] )(LUS_[A-Z_]+)"?:')
 
 
 def say(text):
@@ -61,6 +65,7 @@ def run_check(body):
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))
     try:
         body()
+        _require_health_codes()
     except Skipped as reason:
         print(f"skipped: {reason}", flush=True)
         sys.exit(EXIT_SKIPPED)
@@ -72,6 +77,16 @@ def run_check(body):
     for path in _scratch:
         shutil.rmtree(path, ignore_errors=True)
     say("passed")
+
+
+def _require_health_codes() -> None:
+    """Fails a check that has not seen the codes that the inventory credits it with. Arguments select only a part of a check."""
+    check = os.path.relpath(os.path.realpath(sys.argv[0]), ROOT)
+    if check.startswith("qa/checks/") and len(sys.argv) == 1:
+        from health_checks import health_coverage  # the nodes of a suite may not get it
+
+        unseen = health_coverage.expected(check, full()) - _health_codes_seen
+        require(not unseen, f"`lus health` never showed {', '.join(sorted(unseen))}, which qa/lib/health_checks/health_inventory.py expects of this check")
 
 
 def full():
@@ -141,10 +156,11 @@ def run(argv, *, check=True, timeout=120, env=None, stdin=None):
     try:
         result = subprocess.run(argv, capture_output=True, text=True, errors="replace", timeout=timeout, env=env, input=stdin if stdin is not None else "")
     except FileNotFoundError:
-        # Without our own programs nothing would be checked.
-        raise (Failed if argv[0] in ("lus", "lusd") else Skipped)(f"{argv[0]} is not installed") from None
+        raise Failed(f"{argv[0]} is not installed") from None
     except subprocess.TimeoutExpired as late:
         raise Failed(f"{shlex.join(argv)} did not end within {timeout} s\n{_text(late.stdout)}{_text(late.stderr)}") from None
+    if "health" in argv:
+        _health_codes_seen.update(_RAISED_CODE.findall(result.stdout))
     if check and result.returncode != 0:
         raise Failed(f"{shlex.join(argv)} exited with {result.returncode}\n{result.stdout}{result.stderr}".rstrip())
     return result

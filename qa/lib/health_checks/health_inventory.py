@@ -1,7 +1,7 @@
 """The causes that doc/health.md names, each with the test that produces it on a real cluster.
 
 tools/lib/test_health_inventory.py, in the default tier, fails if a code of lus-map/src/health/code.rs has no row here, or if a row's test is gone.
-A new code, or a new cause of a code, gets one row."""
+A check fails if it has not seen the codes of its rows (health_coverage.py). A new code, or a new cause of a code, gets one row."""
 
 from typing import NamedTuple
 
@@ -17,6 +17,8 @@ class Cause(NamedTuple):
     function: str
 
 
+# Marks a cause that only the long form of its check produces.
+LONG_FORM = "(QA_FULL=1)"
 HEALTH, DAEMONS, DISKS = "qa/checks/health", "qa/checks/health-daemons", "qa/checks/health-disks"
 OPERATIONS, QUARANTINE = "qa/checks/operations", "qa/checks/quarantine"
 NETWORKS = "qa/checks/portal-networks"
@@ -110,7 +112,7 @@ CAUSES = (
     Cause("LUS_HOST_TWICE", "from behind one address", DISKS, "hosts_misconfigured"),
     Cause("LUS_HOST_PATHS", "a login at one daemon only", DISKS, "hosts_misconfigured"),
     Cause("LUS_HOST_PATHS", "a host lost a session and did not log in again", "qa/checks/host-paths", "live_sessions"),
-    Cause("LUS_HOST_DETOUR", "I/O on all paths", "qa/checks/two-daemons", "check_detour"),
+    Cause("LUS_HOST_DETOUR", "I/O on all paths (QA_FULL=1)", "qa/checks/two-daemons", "check_detour"),
     Cause("LUS_HOST_PORTALS", "the host's only daemon is down", DAEMONS, "portal_address_missing"),
     Cause("LUS_PORTAL_NO_HOLDER", "no daemon is in the portal's subnet", PORTALS, "unusable_addresses"),
     Cause("LUS_PORTAL_NO_HOLDER", "no daemon can activate the portal", PORTALS, "daemon_cannot_hold"),
