@@ -5,7 +5,7 @@ on:
   push:
     branches: [main]
   pull_request:
-  # Scheduled and manual runs add --weekly. --soak can exceed the six hours that a hosted job may take.
+  # Scheduled and manual runs run --weekly. --soak can exceed the six hours that a hosted job may take.
   schedule:
     - cron: "17 2 * * 0"
   workflow_dispatch:
@@ -19,13 +19,18 @@ concurrency:
 
 jobs:
   check:
+    strategy:
+      fail-fast: false
+      matrix:
+        # A stage begins with the builds that it needs. Cargo could not reuse those of another job's checkout.
+        tier: ${{ fromJSON((github.event_name == 'schedule' || github.event_name == 'workflow_dispatch') && '["checks", "guests"]' || '["ci"]') }}
     runs-on: ubuntu-24.04
     timeout-minutes: 330
     container:
       # Debian 12, with the version in rust-toolchain.toml.
       image: rust:1.95.0-bookworm
-      # The tests create network namespaces, and need an init that reaps their daemons.
-      options: --privileged --init
+      # The tests create network namespaces, use IPv6, and need an init that reaps their daemons.
+      options: --privileged --init --sysctl net.ipv6.conf.all.disable_ipv6=0
     steps:
       - uses: actions/checkout@v4
         with:
@@ -45,16 +50,28 @@ jobs:
             target/debug/build
             target/debug/deps
             target/tools/bin
-          key: cargo-${{ runner.arch }}-${{ hashFiles('rust-toolchain.toml', 'Cargo.lock', 'Cargo.toml', 'tools/lib/deny.py') }}
+          key: cargo-${{ matrix.tier }}-${{ runner.arch }}-${{ hashFiles('rust-toolchain.toml', 'Cargo.lock', 'Cargo.toml', 'tools/lib/deny.py') }}
+      - name: Restore the last release's programs
+        if: matrix.tier == 'guests'
+        uses: actions/cache@v4
+        with:
+          path: target/qa/released
+          key: released-${{ runner.arch }}-${{ hashFiles('qa/released/*/dump.json') }}
       - name: Run the tests
-        run: .ci/run ${{ (github.event_name == 'schedule' || github.event_name == 'workflow_dispatch') && '--weekly' || '' }}
+        run: .ci/run ${{ matrix.tier != 'ci' && format('--weekly --stage {0}', matrix.tier) || '' }}
       - name: Build the manual
+        if: matrix.tier != 'guests'
         run: tools/site --install
       - name: Leave the test programs out of the cache
+        if: matrix.tier != 'guests'
         run: find target/debug/deps -type f -executable ! -name '*.so' -delete
+      # As an archive, because artifacts take no sockets, and no names with a colon.
+      - name: Collect the results, and the logs of steps, suites and clusters
+        if: always()
+        run: tar -czf logs.tar.gz --ignore-failed-read target/check/runs target/check/log target/check/jobs target/check/*/log target/qa/*-logs target/qa/*/log
       - name: Keep the logs
-        if: failure()
+        if: always()
         uses: actions/upload-artifact@v4
         with:
-          name: logs
-          path: target/check/**/*.log
+          name: logs-${{ matrix.tier }}
+          path: logs.tar.gz

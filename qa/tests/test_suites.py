@@ -89,6 +89,17 @@ class EveryJob(unittest.TestCase):
         found = {description.split("/")[1] for description, _, _ in jobs(1)}
         self.assertEqual(found, {path.name for path in (SUITES / "lus").iterdir() if not path.name.startswith(".")})
 
+    def test_each_filter_of_tools_check_selects_a_job(self):
+        import tiers
+
+        wanted = [("smoke", tiers.Job(tiers.HARNESS_JOB)), *tiers.FULL_JOBS.items(), *tiers.WEEKLY_JOBS.items()]
+        for name, job in wanted:
+            configs = [config for text, _, config in jobs(1) if text.startswith(f"lus/{name.split()[0]}/") and job.filter in text]
+            self.assertTrue(configs, name)
+            for task, inner in tasks_of(configs[0], configs[0]["tasks"]):
+                if task == "lus_nvme":
+                    self.assertEqual(inner.get("kernel", tiers.DEBIAN), job.guest, name)
+
     def test_every_task_exists(self):
         self.each_task(lambda _config, name, _inner: self.assertTrue(callable(run_tasks.get_task(name.replace("-", "_"))), name))
 

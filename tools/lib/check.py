@@ -2,15 +2,18 @@
 
 import argparse
 import fcntl
+import os
 import pathlib
 import signal
 import sys
 
+import admission
 import build
 import changed
 import packages
 import results
 import schedule
+import step_times
 import steps
 import tiers
 import ui
@@ -20,15 +23,15 @@ from ui import Failure
 
 PROGRAM = "tools/check"
 # The options that choose steps. The first one that is set names the tier of a run.
-SELECTION = ("only", "quick", "changed", "full", "weekly", "soak", "ci")
+SELECTION = ("only", "quick", "changed", "full", "weekly", "soak", "ci", "stage")
 # What a run says at its start, by its tier.
 USUAL_TIME = {
     "gate": "up to 11 min after the demo",
     "quick": "less than 11 min after the demo",
     "ci": "up to 30 min from a clean clone",
-    "changed": "between the 30 min of --ci and the 2.5 h of --full",
-    "full": "up to 2.5 h, plus the first builds",
-    "weekly": "longer than the 2.5 h of --full",
+    "changed": "at least as long as --ci",
+    "full": "hours for all three stages",
+    "weekly": "longer than --full",
     "soak": "many hours",
 }
 
@@ -39,16 +42,18 @@ Runs the project's checks, and installs the Debian packages that they need. No p
     tools/check --quick              the gate without the cluster
     tools/check --ci                 the gate, the lints, and the slower tests on that cluster: what .ci/run runs
     tools/check --changed [REV]      --ci, and the steps of --full that cover the files changed since REV
-    tools/check --full               --ci, then qa/checks and suites against the optimized programs
-    tools/check --weekly             --full, and one job of each suite that it leaves out
+    tools/check --full               the release test, in three stages: builds; --ci and the other checks; steps with a guest
+    tools/check --stage guests       one stage of --full, after the builds that it needs
+    tools/check --weekly             --full, one job of each suite that it leaves out, and the tests of the test tools
     tools/check --soak               the long runs: every suite, thrashing, overload, churn, fuzzing (many hours)
     tools/check --only clippy        only the steps of --full with this text in their name
     tools/check --resume             continues the last run: repeats the steps that failed or did not run
     tools/check --full --resume      continues the last run of --full, even if other runs followed it
-    tools/check --full --list        the names of the steps
+    tools/check --full --list        the names of the steps; --plan adds their stages and measured times
+    tools/check --save-times         renews tools/lib/step-times.json from the last run of --full
 
 Each step's output is in target/check/log. The last line is `N passed, N failed, N skipped`: each test and each other
-step counts as one. The exit status is 0 only if nothing failed.
+step counts as one. The exit status is 0 only if nothing failed. A skip is a failure unless it is allowed by name.
 """
 
 
@@ -81,10 +86,39 @@ def _parser():
     parser.add_argument("--only", action="append", metavar="TEXT", help="only steps with TEXT in their name, and the builds they need (repeatable)")
     parser.add_argument("--resume", action="store_true", help="continue the last run, or the last run of the given tier")
     parser.add_argument("--again", action="append", default=[], metavar="TEXT", help="with --resume, also repeat passed steps with TEXT in their name (repeatable)")
+    parser.add_argument("--this-commit", action="store_true", help="with --resume, also repeat the steps that passed on another commit")
+    parser.add_argument("--stage", choices=[stage.name.lower() for stage in schedule.Stage], help="only this stage of --full (the default) or --weekly")
+    parser.add_argument("--allow-skip", action="append", default=[], metavar="STEP", help="let the step with this name be skipped (repeatable)")
+    parser.add_argument("--cores", type=int, default=len(os.sched_getaffinity(0)), metavar="N", help="admit checks and guests for N cores (default: all)")
+    parser.add_argument("--save-times", action="store_true", help="store the times of the last run of --full or --weekly, and run nothing")
+    parser.add_argument("--plan", action="store_true", help="print how each step of --full or another tier with stages is admitted, and do nothing")
     parser.add_argument("--list", action="store_true", help="print the steps' names and do nothing")
     parser.add_argument("--jobs", type=int, metavar="N", help="cargo's parallel jobs (default: as many as cores)")
     parser.add_argument("--keep", action="store_true", help="leave the shared clusters running")
     return parser
+
+
+def validate(options: argparse.Namespace) -> None:
+    """Refuses options that contradict each other. --stage, --plan and --save-times imply --full."""
+    is_other_tier = options.quick or options.soak or options.only or options.changed is not None
+    if (options.stage or options.save_times) and is_other_tier:
+        raise Failure("--stage and --save-times apply only to --full and --weekly")
+    if (options.stage or options.save_times or options.plan) and not (options.weekly or is_other_tier):
+        options.full = True
+    if (options.again or options.this_commit) and not options.resume:
+        raise Failure("--again and --this-commit need --resume")
+    if options.cores < 1:
+        raise Failure("--cores must be at least 1")
+
+
+def is_staged(chosen: list[steps.Step]) -> bool:
+    return any(step.stage == schedule.Stage.BUILDS for step in chosen)
+
+
+def arrange(plan: tiers.Tiers, chosen: list[steps.Step], cores: int) -> list[steps.Step]:
+    """The steps as the scheduler takes them."""
+    chosen = plan.with_clusters(chosen)
+    return admission.arrange(chosen, step_times.load(), cores) if is_staged(chosen) else chosen
 
 
 def choose(plan, options):
@@ -107,7 +141,9 @@ def choose(plan, options):
         names = {name for name in names if any(text in name for text in options.only)}
         if not names:
             raise Failure(f"no step has {' or '.join(options.only)} in its name", "see --full --list and --soak --list")
-    return schedule.with_needs([*gate, *added], lambda step: step.name in names)
+    if gate and any(step.name in names for step in added):
+        gate = plan.gate(ci=True, staged=True)
+    return schedule.with_needs([*gate, *added], lambda step: step.name in names and options.stage in (None, step.stage.name.lower()))
 
 
 def start_or_resume(plan: tiers.Tiers, options: argparse.Namespace, folder: pathlib.Path) -> tuple[results.Run, list[steps.Step]]:
@@ -116,25 +152,34 @@ def start_or_resume(plan: tiers.Tiers, options: argparse.Namespace, folder: path
     tier = next((name for name, value in selection.items() if value not in (None, False)), None)
     commit = results.commit_of(ROOT)
     if not options.resume:
-        if options.again:
-            raise Failure("--again needs --resume")
         if options.changed is not None:
             # A branch can move before the run is resumed.
             selection["changed"] = changed.merge_base(ROOT, options.changed or changed.default_revision(ROOT))
-        return results.Run(folder / f"{tier or 'gate'}.json", commit, selection), choose(plan, options)
+        run, chosen = results.Run.new(folder / f"{tier or 'gate'}.json", commit, selection), choose(plan, options)
+        run.unselected = set(run.results)
+        return run, chosen
     if options.only:
         raise Failure("--resume runs all remaining steps, so it does not take --only", "to repeat a step that has passed, use --again")
     run = results.Run.last(folder, tier, commit)
+    if tier:
+        run.selection["stage"] = options.stage
     chosen = choose(plan, argparse.Namespace(**dict.fromkeys(SELECTION) | run.selection))
     for text in options.again:
         if not any(text in step.name for step in chosen):
             raise Failure(f"no step of the resumed run has {text} in its name")
-    known = {step.name for step in chosen} | {name for cluster in plan.clusters for name in (cluster.start_step, cluster.stop_step)}
-    run.results = {name: result for name, result in run.results.items() if name in known}
+    known = {step.name for step in chosen} | {name for step in chosen if step.cluster for name in (step.cluster.start_step, step.cluster.stop_step)}
+    run.unselected = run.results.keys() - known
+
+    def is_done(name: str) -> bool:
+        return run.has_passed(name) and (run.results[name].commit == commit or not options.this_commit)
+
+    # A run may have ended between a cluster's last user and its stop, which looks for crashes.
+    last_users = {step.cluster: step.name for step in chosen if step.cluster}
+    reopening = {name for cluster, name in last_users.items() if not (is_done(cluster.start_step) and is_done(cluster.stop_step))}
 
     def is_left(step: steps.Step) -> bool:
         cluster_failed = step.cluster is not None and run.has_failed(step.cluster.stop_step)
-        return cluster_failed or not run.has_passed(step.name) or any(text in step.name for text in options.again)
+        return cluster_failed or not is_done(step.name) or step.name in reopening or any(text in step.name for text in options.again)
 
     left = schedule.with_needs(chosen, is_left)
     ui.progress("resume", f"{len(left)} of {len(chosen)} steps of the run '{run.path.stem}' are left, including the builds that they need")
@@ -142,12 +187,27 @@ def start_or_resume(plan: tiers.Tiers, options: argparse.Namespace, folder: path
 
 
 def _run(options):
+    validate(options)
     # Before the steps copy the environment.
     unpacked.extend_path(even_if_empty=True)
     plan = tiers.Tiers(build.require_cargo(), options.jobs, options.keep)
-    run, chosen = start_or_resume(plan, options, tiers.WORK / "runs")
-    for cluster in plan.clusters:
-        chosen = cluster.around(chosen)
+    if options.save_times:
+        every = plan.with_clusters([*plan.gate(ci=True, staged=True), *plan.full(), *plan.weekly()])
+        last = results.Run.last(tiers.RUNS, "weekly" if options.weekly else "full", "")
+        count = step_times.save(last, {step.name for step in every if step.stage in admission.RULES})
+        ui.progress("times", f"renewed {count} rows of {step_times.TABLE.relative_to(ROOT)}")
+        return 0
+    run, chosen = start_or_resume(plan, options, tiers.RUNS)
+    run.probe = lambda: results.commit_of(ROOT)
+    chosen = arrange(plan, chosen, options.cores)
+    if unknown := set(options.allow_skip) - {step.name for step in chosen} - run.results.keys():
+        raise Failure(f"--allow-skip: this run has no step '{min(unknown)}'", "give the whole name, as --list prints it")
+    if options.plan:
+        if not is_staged(chosen):
+            raise Failure("this run has no stages", "use --list")
+        measured = step_times.load()
+        print(ui.table(["STAGE", "STEP", "ADMITTED", "MEASURED"], [admission.describe(step, measured) for step in chosen]))
+        return 0
     if options.list:
         print(*(step.name for step in chosen), sep="\n")
         return 0
@@ -161,13 +221,15 @@ def _run(options):
     # If the installation fails, --resume must find this run and not the one before it.
     run.begin(chosen)
     needed = [packages.BUILD, packages.VENV, packages.TESTS]
-    if any(step.cluster for step in chosen):
+    if any(step.cluster or step.name == tiers.HARNESS for step in chosen):
         needed += [packages.CLUSTER, packages.CLIENTS, packages.TEST_CLIENTS]
-    beyond_gate = any(step.name == tiers.BUILD_RELEASE for step in chosen)
+    if any(step.name == tiers.HARNESS for step in chosen):
+        needed += [packages.NETWORK]
+    beyond_gate = any(step.stage == schedule.Stage.BUILDS and step.name != tiers.BUILD for step in chosen)
     if beyond_gate:
         # All at once: steps that run side by side would wait for each other's installations.
         needed += [packages.CLUSTER, packages.CLIENTS, packages.CHECKS, packages.MIRROR, packages.NETWORK, packages.PACKAGE]
-        needed += [packages.VM, packages.FENCING, packages.MICRO, packages.DASHBOARD, packages.BENCH]
+        needed += [packages.VM, packages.FENCING, packages.MICRO, packages.DASHBOARD, packages.BENCH, *tiers.prerequisites(chosen)]
     if run.selection["soak"] or run.selection.get("weekly"):
         needed += [packages.SOAK]
     if run.path.stem in USUAL_TIME and not options.resume:
@@ -182,7 +244,7 @@ def _run(options):
     else:
         packages.ensure(True, *needed)
     try:
-        return steps.run_all(chosen, tiers.WORK / "log", run, schedule.LANES_FULL if beyond_gate else schedule.LANES)
+        return steps.run_all(chosen, tiers.WORK / "log", run, {*tiers.ALLOWED_SKIPS, *options.allow_skip})
     finally:
         for cluster in plan.clusters:
             cluster.end()

@@ -5,6 +5,7 @@ import subprocess
 from collections.abc import Sequence
 
 import build
+import cpu_time
 import steps
 from cluster import Cluster
 from steps import Context, Outcome, Step
@@ -52,7 +53,11 @@ class SharedCluster:
             context.note(f"restarts {' '.join(stopped)}")
             if self._vstart(context, "up", "--no-build").failed:
                 return Outcome(failed=1, reason=f"{' '.join(stopped)} did not start again")
+        # An earlier step has started the daemons, so they are not among this step's processes.
+        cluster = Cluster(self._folder)
+        used = cpu_time.of_trees(filter(None, (cluster.process(name).pid() for name in cluster.names())))
         outcome: Outcome = step.run(context)
+        context.add_cpu(sum(max(seconds - used[pid], 0) for pid, seconds in cpu_time.of_trees(used).items()))
         before, self._crashes = self._crashes, set(Cluster(self._folder).crashes())
         if self._crashes - before:
             return Outcome(failed=1, reason=f"a daemon crashed: see {self._folder}/crash")

@@ -1,7 +1,8 @@
 """Makes a release from a clean commit: the packages, the tar archive, the manual and SHA256SUMS.
 
-The version is that of Cargo.toml, and must have the first section of CHANGELOG.md. The command prints the
-release's directory. It does not test, tag or publish; CONTRIBUTING.md has the whole procedure."""
+The version is that of Cargo.toml, and must have the first section of CHANGELOG.md. Every step of
+`tools/check --full` must have passed on this commit, in this checkout. The command prints the release's
+directory. It does not tag or publish; CONTRIBUTING.md has the whole procedure."""
 
 import argparse
 import hashlib
@@ -11,9 +12,11 @@ import subprocess
 import sys
 import tarfile
 import tempfile
+from collections.abc import Collection
 
 import build
 import package
+import release_test
 from commands import output_of
 from ui import Failure, progress, report
 
@@ -25,10 +28,11 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="tools/release", description=__doc__)
     parser.add_argument("--output", type=pathlib.Path, metavar="DIR", help="default: target/dist/VERSION")
     parser.add_argument("--install", action="store_true", help="install missing Debian packages")
+    parser.add_argument("--allow-skip", action="append", default=[], metavar="STEP", help="accept that this step was skipped (repeatable)")
     options = parser.parse_args()
     try:
         output = options.output or build.target_dir() / "dist" / package.cargo_version(build.ROOT)
-        make(build.ROOT, output.resolve(), options.install)
+        make(build.ROOT, output.resolve(), options.install, options.allow_skip)
     except (Failure, OSError) as error:
         report(error if isinstance(error, Failure) else Failure(str(error)), parser.prog)
         return 1
@@ -36,7 +40,7 @@ def main() -> int:
     return 0
 
 
-def make(root: pathlib.Path, output: pathlib.Path, install: bool) -> None:
+def make(root: pathlib.Path, output: pathlib.Path, install: bool, allowed_skips: Collection[str] = ()) -> None:
     """Creates `output` by a rename, so that a failed or interrupted run leaves no partial release."""
     commit, version = _clean_commit(root), package.cargo_version(root)
     _check_changelog((root / "CHANGELOG.md").read_text(), version)
@@ -44,6 +48,7 @@ def make(root: pathlib.Path, output: pathlib.Path, install: bool) -> None:
         raise Failure(f"the tag v{version} names another commit", "check it out, or raise the version")
     if output.exists():
         raise Failure(f"{output} exists", "remove it, or choose another --output")
+    remarks = release_test.require_passed(root, allowed_skips)
     output.parent.mkdir(parents=True, exist_ok=True)
     flags = ["--install"] if install else []
     with tempfile.TemporaryDirectory(prefix=".lus-release-", dir=output.parent) as folder:
@@ -60,6 +65,8 @@ def make(root: pathlib.Path, output: pathlib.Path, install: bool) -> None:
         sums = [f"{_sha256(path)}  {path.name}\n" for path in sorted(files.iterdir())]
         (files / CHECKSUMS).write_text("".join(sums))
         files.rename(output)
+    for remark in remarks or ["every step passed at its first try"]:
+        progress("tests", remark)
     progress("release", f"LUS {version} from commit {commit}")
 
 

@@ -4,10 +4,13 @@ import dataclasses
 import json
 import pathlib
 import subprocess
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from typing import Any
 
 from steps import Outcome, Step
 from ui import Failure
+
+DIRTY = "-dirty"
 
 
 @dataclasses.dataclass(frozen=True)
@@ -17,6 +20,12 @@ class Result:
     outcome: Outcome
     seconds: float
     commit: str
+    # Of all its processes and daemons. None if the step has run no command.
+    cpu_seconds: float | None = None
+
+
+def _result(stored: dict[str, Any]) -> Result:
+    return Result(Outcome(**stored["outcome"]), stored["seconds"], stored["commit"], stored.get("cpu_seconds"))
 
 
 def commit_of(root: pathlib.Path) -> str:
@@ -25,8 +34,8 @@ def commit_of(root: pathlib.Path) -> str:
     def git(*words: str) -> str:
         return subprocess.run(["git", *words], cwd=root, stdin=subprocess.DEVNULL, capture_output=True, text=True, errors="replace", check=False).stdout.strip()
 
-    commit = git("rev-parse", "--short", "HEAD") or "unknown"
-    return f"{commit}-dirty" if git("--no-optional-locks", "status", "--porcelain") else commit
+    commit = git("rev-parse", "--short=12", "HEAD") or "unknown"
+    return commit + DIRTY if git("--no-optional-locks", "status", "--porcelain") else commit
 
 
 @dataclasses.dataclass
@@ -38,6 +47,23 @@ class Run:
     # The command line's choice of steps. A resumed run makes the choice again, and so includes new steps.
     selection: dict[str, object]
     results: dict[str, Result] = dataclasses.field(default_factory=dict)
+    # Every failed try of each step. A later pass must not hide a rare fault.
+    failures: dict[str, list[Result]] = dataclasses.field(default_factory=dict)
+    # Results of stages that this invocation does not run. They are saved, but do not count for its exit status.
+    unselected: set[str] = dataclasses.field(default_factory=set)
+    # Returns the checkout's present commit.
+    probe: Callable[[], str] | None = None
+
+    @classmethod
+    def new(cls, path: pathlib.Path, commit: str, selection: dict[str, object]) -> "Run":
+        """Replaces the run at `path`, but keeps its failures on the same commit. A single stage also keeps the other results."""
+        try:
+            last = cls.last(path.parent, path.stem, commit)
+        except Failure:
+            return cls(path, commit, selection)
+        # Two dirty checkouts need not have the same files.
+        failures = {name: [each for each in tries if each.commit == commit and not commit.endswith(DIRTY)] for name, tries in last.failures.items()}
+        return cls(path, commit, selection, last.results if selection.get("stage") else {}, failures)
 
     @classmethod
     def last(cls, folder: pathlib.Path, tier: str | None, commit: str) -> "Run":
@@ -47,22 +73,22 @@ class Run:
             raise Failure(f"this checkout has no run{f' of --{tier}' if tier else ''} to resume", "start one without --resume")
         try:
             stored = json.loads(path.read_text())
-            results = {name: Result(Outcome(**result["outcome"]), result["seconds"], result["commit"]) for name, result in stored["results"].items()}
-            return cls(path, commit, dict(stored["selection"]), results)
+            results = {name: _result(result) for name, result in stored["results"].items()}
+            failures = {name: list(map(_result, tries)) for name, tries in stored.get("failures", {}).items()}
+            return cls(path, commit, dict(stored["selection"]), results, failures)
         except (ValueError, KeyError, TypeError, AttributeError) as error:
             raise Failure(f"{path} is damaged: {error}", "start a new run without --resume") from None
 
     def save(self) -> None:
         self.path.parent.mkdir(parents=True, exist_ok=True)
-        results = {name: dataclasses.asdict(result) for name, result in self.results.items()}
         partial = self.path.with_suffix(".partial")
-        partial.write_text(json.dumps({"selection": self.selection, "results": results}, indent=1))
+        partial.write_text(json.dumps({"selection": self.selection, "results": self.results, "failures": self.failures}, default=dataclasses.asdict, indent=1))
         partial.replace(self.path)
 
     def has_passed(self, name: str) -> bool:
         """A skipped step has not passed: the machine may be able to run it now."""
         result = self.results.get(name)
-        return result is not None and result.outcome.passed > 0 and not result.outcome.failed
+        return result is not None and result.outcome.passed > 0 and not (result.outcome.failed or result.outcome.skipped)
 
     def has_failed(self, name: str) -> bool:
         return name in self.results and self.results[name].outcome.failed > 0
@@ -73,13 +99,31 @@ class Run:
             self.results.pop(step.name, None)
         self.save()
 
-    def record(self, name: str, outcome: Outcome, seconds: float) -> None:
-        self.results[name] = Result(outcome, round(seconds, 1), self.commit)
+    def earlier(self) -> dict[str, Outcome]:
+        """The stored outcomes that count for this invocation."""
+        return {name: result.outcome for name, result in self.results.items() if name not in self.unselected}
+
+    def record(self, name: str, outcome: Outcome, seconds: float, cpu_seconds: float | None = None) -> None:
+        # After an edit or a commit during the run, the builds and the scripts may be of different commits.
+        if self.probe and not self.commit.endswith(DIRTY) and self.probe() != self.commit:
+            self.commit += DIRTY
+        self.results[name] = Result(outcome, round(seconds, 1), self.commit, None if cpu_seconds is None else round(cpu_seconds, 1))
+        if outcome.failed:
+            self.failures.setdefault(name, []).append(self.results[name])
         self.save()
+
+    def retries(self) -> list[str]:
+        """One line for each failed try of a step that has passed since."""
+        return [
+            f"{name}: needed another try after it failed on {each.commit}: {each.outcome.reason or 'a test failed'}"
+            for name, tries in self.failures.items()
+            if self.has_passed(name)
+            for each in tries
+        ]
 
     def table(self) -> list[str]:
         """One line for each result: commit, verdict, time and step."""
         return [
-            f"{result.commit:14}  {'failed' if self.has_failed(name) else 'ok' if self.has_passed(name) else 'skipped':7}  {result.seconds:5.0f} s  {name}"
+            f"{result.commit:18}  {'failed' if self.has_failed(name) else 'ok' if self.has_passed(name) else 'skipped':7}  {result.seconds:5.0f} s  {name}"
             for name, result in self.results.items()
         ]

@@ -1,27 +1,34 @@
 """Decides which steps of tools/check run when."""
 
+import enum
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
 from typing import Protocol, TypeVar
 
-# Steps that may run at the same time. Most of them wait for clusters and timers more than they compute.
-LANES = 3
-# The checks of --full wait even more, for timeouts and health reports.
-LANES_FULL = 5
-# CPU-bound steps that may run at the same time. With more of them on two cores, emulated machines miss their own timeouts.
-LANES_CPU_BOUND = 2
+# Three steps run at a time, unless admission.py gives them other shares. Most wait for clusters and timers more than they compute.
+DEFAULT_SHARE = 1 / 3
+_ROUNDING = 1e-6
+
+
+class Stage(enum.IntEnum):
+    """The stages of the release test. Each begins when the one before has ended. The smaller tiers have only one."""
+
+    BUILDS = 1
+    CHECKS = 2
+    GUESTS = 3
 
 
 class Scheduled(Protocol):
     """The part of a step that determines its turn."""
 
     name: str
+    stage: Stage
     # False if the step must have the machine to itself.
     beside: bool
-    # True for a step that only computes, at the lowest priority. It takes no lane, and goes on beside steps that run alone.
+    # True for a step that only computes, at the lowest priority. It takes no share, and goes on beside steps that run alone.
     background: bool
-    # True for a step that keeps a core busy and has time limits, such as one with an emulated machine.
-    cpu_bound: bool
+    # The shares of the running steps add up to at most 1.
+    share: float
     # Steps that must have ended first. Names that are not part of the run are ignored.
     after: tuple[str, ...]
     # Like `after`, but these steps must also pass.
@@ -32,34 +39,36 @@ S = TypeVar("S", bound=Scheduled)
 R = TypeVar("R")
 
 
-def next_step(steps: Sequence[Scheduled], running: set[int], ended: set[int], lanes: int = LANES) -> int | None:
-    """The index of the first step that may start now. A step that runs alone waits for all earlier steps and holds back all later ones."""
-    unfinished = {step.name for index, step in enumerate(steps) if index not in ended}
-    background = {index for index, step in enumerate(steps) if step.background}
-    for index in sorted(background - running - ended):
-        if unfinished.isdisjoint((*steps[index].after, *steps[index].needs)):
+def next_step(steps: Sequence[Scheduled], running: set[int], ended: set[int]) -> int | None:
+    """The index of a step that may start now.
+
+    A step that waits for other steps is overtaken. One that waits for room is not, or small steps would starve it.
+    A step that runs alone waits for all earlier steps, and holds back all later ones."""
+    left = [(index, step) for index, step in enumerate(steps) if index not in ended]
+    unfinished, stage = {step.name for _, step in left}, min((step.stage for _, step in left), default=None)
+    left = [(index, step) for index, step in left if step.stage == stage]
+    ready = {index for index, step in left if index not in running and unfinished.isdisjoint((*step.after, *step.needs))}
+    for index, step in left:
+        if step.background and index in ready:
             return index
-    running, ended = running - background, ended | background
-    is_cpu_full = sum(steps[index].cpu_bound for index in running) >= LANES_CPU_BOUND
-    for index, step in enumerate(steps):
-        if index in ended:
-            continue
+    left = [(index, step) for index, step in left if not step.background]
+    used = sum(step.share for index, step in left if index in running)
+    for index, step in left:
         if not step.beside:
-            return index if not running and ended >= set(range(index)) else None
-        has_lane = len(running) < lanes and not (step.cpu_bound and is_cpu_full)
-        if index not in running and has_lane and unfinished.isdisjoint((*step.after, *step.needs)):
-            return index
+            return index if index in ready and index == left[0][0] else None
+        if index in ready:
+            return index if used + step.share <= 1 + _ROUNDING else None
     return None
 
 
-def run(steps: Sequence[S], start: Callable[[int], R], interrupt: Callable[[], None], lanes: int = LANES) -> Iterator[R]:
+def run(steps: Sequence[S], start: Callable[[int], R], interrupt: Callable[[], None]) -> Iterator[R]:
     """Calls `start` with the index of each step and yields the results as the steps end. After an exception, `interrupt` must end the running steps."""
     running: dict[Future[R], int] = {}
     ended: set[int] = set()
-    with ThreadPoolExecutor(lanes + sum(step.background for step in steps)) as pool:
+    with ThreadPoolExecutor(max(len(steps), 1)) as pool:
         try:
             while len(ended) < len(steps):
-                while (index := next_step(steps, set(running.values()), ended, lanes)) is not None:
+                while (index := next_step(steps, set(running.values()), ended)) is not None:
                     running[pool.submit(start, index)] = index
                 if not running:
                     raise ValueError("the remaining steps wait for each other")

@@ -4,13 +4,16 @@ import dataclasses
 import os
 import pathlib
 import re
+import shutil
 import signal
 import subprocess
 import sys
+import tempfile
 import threading
 import time
 from collections.abc import Callable
 
+import cpu_time
 import schedule
 import ui
 from ui import Failure
@@ -53,7 +56,10 @@ class Step:
     after: tuple[str, ...] = ()
     needs: tuple[str, ...] = ()
     background: bool = False
-    cpu_bound: bool = False
+    stage: schedule.Stage = schedule.Stage.CHECKS
+    share: float = schedule.DEFAULT_SHARE
+    # The fewest cores that admission.py counts for the step.
+    cores_min: float = 0
 
 
 class Context:
@@ -63,6 +69,8 @@ class Context:
         self.background = background
         self.label = label
         self.log = log
+        # None until a command has been measured.
+        self.cpu_seconds = None
         self._begun = time.monotonic()
         self._said = self._begun
         self._note = ""
@@ -70,6 +78,9 @@ class Context:
     def elapsed(self):
         """Seconds since the step began."""
         return time.monotonic() - self._begun
+
+    def add_cpu(self, seconds: float) -> None:
+        self.cpu_seconds = (self.cpu_seconds or 0) + seconds
 
     def note(self, text):
         """What the step does now."""
@@ -90,14 +101,15 @@ class Context:
                 print(f"{self.label}  {self.elapsed():5.0f} s  {self._note or 'still runs'}", flush=True)
 
 
-def run_all(steps, logs, record=None, lanes=schedule.LANES):
+def run_all(steps, logs, record=None, allowed_skips=()):
     """Runs the steps and prints the sum; the exit status. `record` is a results.Run, whose earlier results count too."""
     logs.mkdir(parents=True, exist_ok=True)
     total = Outcome()
     width = max((len(step.name) for step in steps), default=0)
     failures, skips, times = [], [], []
     not_passed, begun = set(), time.monotonic()
-    earlier = {name: result.outcome for name, result in record.results.items()} if record else {}
+    earlier = record.earlier() if record else {}
+    stages = {}
 
     def log_of(name):
         return logs / f"{name.replace(' ', '-')}.log"
@@ -114,16 +126,21 @@ def run_all(steps, logs, record=None, lanes=schedule.LANES):
             outcome = Outcome(skipped=1, reason=f"the step '{missing[0]}' did not pass") if missing else _run(step, context)
         finally:
             _running.remove(context)
+        if outcome.skipped and not (outcome.failed or missing or step.name in allowed_skips):
+            outcome = Outcome(outcome.passed, outcome.skipped, reason=f"skipped without --allow-skip '{step.name}': {outcome.reason}")
+        if outcome.failed and not _over.is_set():
+            shutil.copy(log, log.with_suffix(".failed.log"))
         if outcome.failed or not outcome.passed:
             not_passed.add(step.name)
         with _printing:
             _print_outcome(context, outcome)
-            times.append((context.elapsed(), step.name))
+            times.append((context.elapsed(), context.cpu_seconds or 0, step.name))
+            stages[step.stage] = (time.monotonic(), stages.get(step.stage, (0, 0))[1] + (context.cpu_seconds or 0))
             if record and not _over.is_set():
-                record.record(step.name, outcome, context.elapsed())
+                record.record(step.name, outcome, context.elapsed(), context.cpu_seconds)
         return step.name, outcome
 
-    for name, outcome in (*earlier.items(), *schedule.run(steps, run, _over.set, lanes)):
+    for name, outcome in (*earlier.items(), *schedule.run(steps, run, _over.set)):
         if outcome.failed:
             failures.append((name, outcome, log_of(name)))
         if outcome.skipped:
@@ -131,20 +148,26 @@ def run_all(steps, logs, record=None, lanes=schedule.LANES):
         total.passed += outcome.passed
         total.failed += outcome.failed
         total.skipped += outcome.skipped
-    if earlier:
+    if record and (earlier or len({result.commit for result in record.results.values()}) > 1):
         print("\nall results of this run, each with the commit that it tested:", *record.table(), sep="\n")
     elif record:
         print(f"\nall steps tested commit {record.commit}")
+    if len(stages) > 1:
+        starts = [begun, *(end for end, _ in stages.values())]
+        for start, (stage, (end, cpu)) in zip(starts, stages.items()):
+            print(f"stage {stage.name.lower()}: {end - start:.0f} s, {cpu:.0f} s of CPU")
     print(f"\nslowest steps, of {time.monotonic() - begun:.0f} s in all:")
-    for seconds, name in sorted(times, reverse=True)[:_SLOWEST]:
-        print(f"{seconds:7.0f} s  {name}")
+    for seconds, cpu, name in sorted(times, reverse=True)[:_SLOWEST]:
+        print(f"{seconds:7.0f} s  {cpu:5.0f} s of CPU  {name}")
     print()
+    for line in record.retries() if record else ():
+        print(f"{ui.colour('retried', 'yellow', sys.stdout)}  {line}")
     for name, outcome in skips:
         print(f"{ui.colour('skipped', 'yellow', sys.stdout)}  {name}: {outcome.reason}")
     for name, outcome, log in failures:
         print(f"{ui.colour('failed', 'red', sys.stdout)}  {name}: {outcome.reason or 'see'} {log}")
     print(f"{total.passed} passed, {total.failed} failed, {total.skipped} skipped", flush=True)
-    return 1 if total.failed else 0
+    return 1 if total.failed or any(name not in allowed_skips for name, _ in skips) else 0
 
 
 def _run(step, context):
@@ -210,6 +233,8 @@ def run_command(context, words, environment, limit, judge=by_status):
     with open(context.log, "a") as log:
         log.write(f"$ {' '.join(words)}\n")
         log.flush()
+        report = tempfile.NamedTemporaryFile("r", dir=context.log.parent, suffix=".cpu")
+        words = [sys.executable, "-ISB", cpu_time.__file__, report.name, *words]
         child = subprocess.Popen(
             [*_LOWEST_PRIORITY, *words] if context.background else words,
             cwd=pathlib.Path(__file__).resolve().parents[2],
@@ -230,7 +255,10 @@ def run_command(context, words, environment, limit, judge=by_status):
         if child.returncode is None:
             return Outcome(failed=1, reason=f"not done within {limit} s", timed_out=True)
     finally:
-        _end_group(child)
+        with report:
+            _end_group(child)
+            if measured := report.read():
+                context.add_cpu(float(measured))
     return judge(child.returncode, context.log)
 
 

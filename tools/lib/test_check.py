@@ -30,14 +30,12 @@ def chosen(*words):
     plan = tiers.Tiers("cargo", None, False)
     with contextlib.redirect_stderr(io.StringIO()):
         selected = check.choose(plan, check._parser().parse_args(words))
-    for cluster in plan.clusters:
-        selected = cluster.around(selected)
-    return {step.name: step for step in selected}
+    return {step.name: step for step in check.arrange(plan, selected, 2)}
 
 
 class Tiers(unittest.TestCase):
     def test_every_check_and_suite_is_in_a_tier(self):
-        names = {*chosen("--full"), *chosen("--soak")}
+        names = {*chosen("--weekly"), *chosen("--soak")}
         for path in (tiers.QA / "checks").iterdir():
             if os.access(path, os.X_OK):
                 self.assertTrue({f"qa {path.name}", f"soak {path.name}"} & names, path.name)
@@ -50,7 +48,7 @@ class Tiers(unittest.TestCase):
         versions = {dump.parent.name: json.loads(dump.read_text())["daemons"][0]["version"] for dump in tiers.QA.glob("released/*/dump.json")}
         self.assertEqual(max(versions, key=lambda commit: [*map(int, versions[commit].split("."))]), tiers.LAST_RELEASE_COMMIT)
         self.assertIn(tiers.LAST_RELEASE_COMMIT, (tiers.SUITES / "upgrade" / "from" / f"{tiers.LAST_RELEASE}.yaml").read_text())
-        self.assertEqual(list(chosen("--full", "--only", "suite upgrade")), ["build release", "build last release", "suite upgrade"])
+        self.assertIn(tiers.BUILD_LAST_RELEASE, chosen("--full", "--only", "suite upgrade"))
 
     def test_each_tier_contains_the_smaller_one(self):
         self.assertLess(set(chosen("--quick")), set(chosen()))
@@ -61,7 +59,7 @@ class Tiers(unittest.TestCase):
 
     def test_ci_adds_the_lints_and_the_slower_tests(self):
         lints = {"format", "layout", "python", "clippy", "docs", "tests doc", "deny", "deny advisories"}
-        self.assertLess({*lints, "cluster tests of lus", "qa admin-model", "qa conformance"}, set(chosen("--ci")) - set(chosen()))
+        self.assertLess({*lints, "cluster tests of lus", "qa admin-model", "qa conformance", "harness"}, set(chosen("--ci")) - set(chosen()))
         self.assertLess({"tests", "tests data path", "tests simulation", "cluster tests", "qa kill", "qa stale-write"}, set(chosen()))
         self.assertIn("exec tools/check --ci ", (build.ROOT / ".ci" / "run").read_text())
 
@@ -101,13 +99,15 @@ class Tiers(unittest.TestCase):
     def test_only_adds_the_build_and_the_cluster(self):
         self.assertEqual(list(chosen("--only", "clippy")), ["clippy"])
         self.assertEqual(list(chosen("--only", "qa kill")), ["build", "cluster starts", "qa kill", "cluster stops"])
-        self.assertEqual(list(chosen("--only", "suite clients")), ["build release", "suite clients"])
+        self.assertEqual(list(chosen("--only", "suite clients")), ["build release", "build test tools", "suite clients"])
         with self.assertRaises(Failure):
             chosen("--quick", "--only", "suite clients")
 
-    def test_checks_that_measure_time_run_alone(self):
+    def test_checks_that_measure_time_run_alone_or_beside_few(self):
         full = chosen("--full")
-        for name in ("hostile peers", "timing", "qa api", "qa daemon", "qa images", "qa memory", "qa one-pool-hangs", "qa restart", "qa two-daemons"):
+        for name in ("qa api", "qa images", "qa partitions", "qa two-daemons"):
+            self.assertGreaterEqual(full[name].share, 0.5, name)
+        for name in ("hostile peers", "timing", "qa daemon", "qa floating-portals", "qa memory", "qa no-retry", "qa one-pool-hangs", "qa restart"):
             self.assertFalse(full[name].beside, name)
 
     def test_every_tier_can_be_scheduled(self):
@@ -198,18 +198,25 @@ class Schedule(unittest.TestCase):
         self.assertEqual(schedule.next_step(plan, set(), {0}), 1)
         self.assertIsNone(schedule.next_step(plan, {1}, {0}))
 
-    def test_a_background_step_takes_no_lane_and_holds_back_no_step(self):
+    def test_a_background_step_takes_no_share_and_holds_back_no_step(self):
         plan = [Step("a", None, beside=True), Step("computes", None, background=True, after=("a",)), Step("b", None, beside=True), Step("alone", None)]
-        self.assertIsNone(schedule.next_step(plan, {0}, set(), lanes=1))
-        self.assertEqual(schedule.next_step(plan, {2}, {0}, lanes=1), 1)
-        self.assertEqual(schedule.next_step(plan, {1}, {0}, lanes=1), 2)
+        plan = [dataclasses.replace(step, share=1) for step in plan]
+        self.assertIsNone(schedule.next_step(plan, {0}, set()))
+        self.assertEqual(schedule.next_step(plan, {2}, {0}), 1)
+        self.assertEqual(schedule.next_step(plan, {1}, {0}), 2)
         self.assertEqual(schedule.next_step(plan, {1}, {0, 2}), 3)
 
-    def test_a_third_cpu_bound_step_waits_and_is_overtaken(self):
-        plan = [*(Step(name, None, beside=True, cpu_bound=True) for name in "abc"), Step("waits", None, beside=True)]
-        self.assertEqual(schedule.next_step(plan, {0, 1}, set(), lanes=5), 3)
-        self.assertIsNone(schedule.next_step(plan, {0, 1, 3}, set(), lanes=5))
-        self.assertEqual(schedule.next_step(plan, {1, 3}, {0}, lanes=5), 2)
+    def test_small_steps_do_not_starve_a_large_one(self):
+        plan = [Step(str(share), None, beside=True, share=share) for share in (0.5, 0.8, 0.2)]
+        self.assertIsNone(schedule.next_step(plan, {0}, set()))
+        self.assertEqual(schedule.next_step(plan, {1}, {0}), 2)
+
+    def test_a_skip_is_allowed_only_for_the_named_step(self):
+        skips = Step("a", lambda _: Outcome(skipped=1))
+        self.assertEqual(self.run_all([skips], {"a"})[0], 0)
+        self.assertEqual(self.run_all([skips], {"ab"})[0], 1)
+        self.assertEqual(self.run_all([skips, Step("b", None, needs=("a",))], {"a"})[0], 1)
+        self.assertEqual(self.run_all([Step("ignored test", lambda _: Outcome(passed=5, skipped=1))])[1][-1], "5 passed, 1 failed, 0 skipped")
 
     def test_a_background_step_has_the_lowest_priority(self):
         step = Step("a", lambda context: steps.run_command(context, ["sh", "-c", '[ "$(nice)" = 19 ]'], os.environ, 600), background=True)
@@ -220,10 +227,10 @@ class Schedule(unittest.TestCase):
         self.assertEqual(schedule.next_step(plan, {0}, set()), 2)
         self.assertEqual(schedule.next_step(plan, {2}, {0}), 1)
 
-    def run_all(self, plan):
+    def run_all(self, plan, allowed_skips=()):
         logs = pathlib.Path(self.enterContext(tempfile.TemporaryDirectory()))
         with contextlib.redirect_stdout(io.StringIO()) as printed:
-            return steps.run_all(plan, logs), printed.getvalue().splitlines()
+            return steps.run_all(plan, logs, None, allowed_skips), printed.getvalue().splitlines()
 
     def test_after_a_failed_build_its_users_are_listed_as_skipped_and_the_run_fails(self):
         status, lines = self.run_all([Step("build", lambda _: Outcome(failed=1)), Step("tests", lambda _: self.fail("ran"), needs=("build",))])
@@ -261,14 +268,13 @@ class Resume(unittest.TestCase):
             unittest.mock.patch.object(steps, "_over", threading.Event()),
         ):
             run, left = check.start_or_resume(plan, check._parser().parse_args(words), self.folder)
-            for cluster in plan.clusters:
-                left = cluster.around(left)
+            left = check.arrange(plan, left, 2)
             # One step at a time makes the point of an interruption exact.
-            left = [dataclasses.replace(step, background=False) for step in left]
+            left = [dataclasses.replace(step, background=False, share=1) for step in left]
             run.begin(left)
             status = None
             with contextlib.suppress(KeyboardInterrupt):
-                status = steps.run_all(left, self.folder / "log", run, lanes=1)
+                status = steps.run_all(left, self.folder / "log", run)
         return ran, status, printed.getvalue().splitlines()
 
     def test_a_failed_step_is_repeated_with_its_build_and_each_result_names_its_commit(self):
@@ -284,8 +290,36 @@ class Resume(unittest.TestCase):
     def test_an_interrupted_run_repeats_only_its_builds(self):
         first, _, _ = self.check("--full", interrupted="qa cli")
         second, _, _ = self.check("--resume")
-        self.assertEqual(set(first) & set(second), {tiers.BUILD, tiers.BUILD_RELEASE})
+        self.assertEqual({name.split()[0] for name in set(first) & set(second)}, {"build"})
         self.assertEqual({*first, *second}, set(chosen("--full")))
+
+    def test_stages_that_run_apart_add_up_and_have_their_own_status(self):
+        self.assertEqual(self.check("--full", "--stage=checks", failing=["qa cli"])[1], 1)
+        self.check("--full", "--stage=guests", interrupted="suite boot")
+        ran, status, _ = self.check("--resume")
+        self.assertEqual(("suite boot" in ran, "qa cli" in ran, status), (True, False, 0))
+        self.assertEqual(self.check("--full", "--resume")[:2], (["build release", "qa cli"], 0))
+
+    def test_this_commit_repeats_the_passes_of_other_commits(self):
+        everything, _, _ = self.check("--full", failing=["clippy"])
+        self.check("--resume", commit="c2")
+        self.assertCountEqual(self.check("--resume", "--this-commit", commit="c2")[0], set(everything) - {"clippy"})
+
+    def test_a_cluster_that_was_not_stopped_is_used_again(self):
+        self.check(interrupted="cluster stops")
+        self.assertIn("cluster stops", self.check("--resume")[0])
+
+    def test_a_failure_is_remembered_until_a_new_run_on_another_commit(self):
+        self.check("--quick", failing=["tests"])
+        for word, commit, is_listed in (("--resume", "c1", True), ("--quick", "c1", True), ("--quick", "c2", False)):
+            self.assertEqual(any(line.startswith("retried  tests: ") for line in self.check(word, commit=commit)[2]), is_listed)
+        self.assertTrue((self.folder / "log" / "tests.failed.log").exists())
+
+    def test_results_after_a_change_of_the_checkout_belong_to_no_commit(self):
+        run = results.Run(self.folder / "full.json", "c1", {}, probe=iter(["c1", "c2", "c1"]).__next__)
+        for name in "abc":
+            run.record(name, Outcome(passed=1), 1)
+        self.assertEqual([result.commit for result in run.results.values()], ["c1", "c1-dirty", "c1-dirty"])
 
     def test_steps_that_a_failed_build_skipped_are_repeated(self):
         self.check(failing=["build"])

@@ -8,9 +8,13 @@ import tempfile
 import unittest
 
 import release
+import release_test
+import results
 from commands import output_of
+from steps import Outcome
 from ui import Failure
 
+STEPS = release_test.step_names()
 SCRIPT = '#!/bin/sh -e\ncd "$(dirname "$0")/.."\n'
 SITE = SCRIPT + 'mkdir -p target/site\necho page >target/site/index.html\necho "$PWD/target/site/index.html"\n'
 PACKAGE = SCRIPT + '[ "$1 $2" = "--portable --output" ]\necho archive >"$3/lus-1.2.0.tar.gz"\n'
@@ -18,7 +22,7 @@ PACKAGE = SCRIPT + '[ "$1 $2" = "--portable --output" ]\necho archive >"$3/lus-1
 
 class ReleaseTest(unittest.TestCase):
     def setUp(self):
-        self.enterContext(contextlib.redirect_stderr(io.StringIO()))
+        self.printed = self.enterContext(contextlib.redirect_stderr(io.StringIO()))
         self.root = pathlib.Path(self.enterContext(tempfile.TemporaryDirectory()))
         self.output = self.root / "dist/new"
         (self.root / "tools").mkdir()
@@ -37,6 +41,10 @@ class ReleaseTest(unittest.TestCase):
             (self.root / name).chmod(0o755)
         self.git("add", ".")
         self.git("commit", "--allow-empty", "-m", "Change")
+        commit = results.commit_of(self.root)
+        passed = dict.fromkeys(STEPS, results.Result(Outcome(passed=1), 1, commit))
+        self.tested = results.Run(self.root / "target/check/runs/full.json", commit, {}, passed)
+        self.tested.save()
 
     def set_version(self, version, sections):
         manifest = f'[workspace.package]\nversion = "{version}"\n'
@@ -76,6 +84,25 @@ class ReleaseTest(unittest.TestCase):
     def test_a_version_that_another_commit_has_is_refused(self):
         self.git("tag", "v1.2.0", "HEAD~")
         self.assert_refused("names another commit")
+
+    def test_every_step_must_have_passed_on_the_commit(self):
+        for outcome, reason in ((Outcome(passed=3, failed=1), "failed"), (Outcome(skipped=1), "skipped"), (Outcome(passed=3, skipped=1), "skipped")):
+            self.tested.record("suite boot", outcome, 1)
+            self.assert_refused(f"suite boot: {reason}")
+        del self.tested.results["suite boot"]
+        self.tested.save()
+        self.assert_refused("suite boot: has not run")
+        self.git("commit", "--allow-empty", "-m", "Later")
+        self.assert_refused(f"build: ran on {self.tested.commit}")
+        self.tested.path.unlink()
+        self.assert_refused("has not run in this checkout")
+
+    def test_second_tries_and_allowed_skips_are_listed(self):
+        self.tested.record("qa cli", Outcome(failed=1, reason="it hung"), 1)
+        self.tested.record("qa cli", Outcome(passed=1), 1)
+        self.tested.record("qa rpm", Outcome(skipped=1, reason="needs root"), 1)
+        release.make(self.root, self.output, False, ["qa rpm"])
+        self.assertRegex(self.printed.getvalue(), "qa rpm: skipped: needs root\n.*qa cli: needed another try.*it hung")
 
     def test_an_existing_release_is_kept(self):
         output = self.root / "target/dist"

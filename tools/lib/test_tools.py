@@ -131,11 +131,11 @@ class Steps(unittest.TestCase):
         status, printed = self.run_all(self.shell(script, steps.by_test_results))
         self.assertEqual((status, printed.splitlines()[-1]), (1, "5 passed, 1 failed, 0 skipped"))
 
-    def test_without_a_cluster_its_steps_are_skipped_with_the_reason(self):
+    def test_a_skip_fails_with_its_reason(self):
         step = self.shell("true")
         step.cluster = unittest.mock.Mock(run=lambda step, context: Outcome(skipped=1, reason="no cluster"))
         status, printed = self.run_all(step)
-        self.assertEqual((status, printed.splitlines()[-1]), (0, "0 passed, 0 failed, 1 skipped"))
+        self.assertEqual((status, printed.splitlines()[-1]), (1, "0 passed, 1 failed, 0 skipped"))
         self.assertIn("no cluster", printed)
 
     def test_steps_that_may_run_side_by_side_do(self):

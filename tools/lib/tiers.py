@@ -5,60 +5,92 @@ import json
 import os
 import pathlib
 import re
+import runpy
+import shutil
 import subprocess
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
+from typing import NamedTuple
 
 import build
 import deny
 import layout
+import packages
 import steps
 import ui
 from build import ROOT
 from check_cluster import SharedCluster
 from rust_tests import Program, RustTests
+from schedule import Stage
 from steps import Context, Outcome, Step
 from ui import Failure
 
 WORK = ROOT / "target" / "check"
+RUNS = WORK / "runs"
 QA = ROOT / "qa"
 SUITES = QA / "suites" / "lus"
 LUS = ROOT / "tools" / "lus"
 PYTHON = ("/usr/bin/python3", "-B")
+# Returns the Debian packages of a check.
+_packages_of = runpy.run_path(str(QA / "lib" / "prerequisites.py"))["of"]
 
 BUILD, BUILD_RELEASE, BUILD_LAST_RELEASE = "build", "build release", "build last release"
+BUILD_TOOLS, BUILD_MICRO = "build test tools", "build microbench"
 # The version from which --full upgrades.
 LAST_RELEASE, LAST_RELEASE_COMMIT = "0.7", "0f1fef5"
 
+# Any other skip fails the run, unless --allow-skip names it. This step needs a database on the internet.
+ALLOWED_SKIPS = ("deny advisories",)
+# Guests, besides the values of `qa/vm --kernel`: that with Debian's default kernel, and firmware, which needs no image.
+DEBIAN, FIRMWARE = "debian", "firmware"
+
+
+class Job(NamedTuple):
+    """One job of a suite."""
+
+    # A text in its description.
+    filter: str
+    # A fragment that shortens it.
+    fragment: str | None = None
+    guest: str | None = None
+    beside: bool = True
+
+
 # Suites that --full runs completely.
 FULL_SUITES = ("smoke", "clients", "auth", "durability")
-# Single jobs that --full runs, under names that begin with their suite: a text in the job's description, and a fragment that shortens the job.
+# Single jobs that --full runs, under names that begin with their suite.
 FULL_JOBS = {
-    "admin-model": ("admin-model", None),
-    "nvme": ("workload/basic", None),
-    "nvme procedures": ("workload/procedures", None),
-    "nvme copy": ("workload/copy", None),
-    "nvme tls": ("workload/tls", None),
-    "platforms": ("workload/os-brick", None),
-    "platforms libvirt": ("workload/libvirt", None),
-    "platforms watchdogs": ("workload/watchdogs", None),
-    "multipath": ("fault/restart", "short"),
-    "kernel": ("workload/boot", None),
-    "conformance": ("block/512 one-copy roles store/ram", None),
-    "thrash": ("thrash", "short"),
-    "boot": ("kind/ipxe", None),
-    "stale-write": ("kind/portal-move-brief", None),
-    "failover": ("daemons/3 fault/kill", None),
-    "cluster-hosts": ("workload/queued-writes", None),
+    "admin-model": Job("admin-model"),
+    "conformance": Job("block/512 one-copy roles store/ram"),
+    "stale-write": Job("kind/portal-move-brief"),
+    "failover": Job("daemons/3 fault/kill"),
+    "nvme": Job("workload/basic", guest="6.12"),
+    "nvme procedures": Job("workload/procedures", guest="6.12"),
+    "nvme tls": Job("workload/tls", guest="trixie"),
+    "thrash": Job("thrash", "short", guest="6.12"),
+    "platforms": Job("workload/os-brick", guest="platforms"),
+    "platforms libvirt": Job("workload/libvirt", guest="platforms"),
+    "platforms watchdogs": Job("workload/watchdogs", guest="platforms"),
+    "multipath": Job("fault/restart", "short", guest=DEBIAN),
+    "upgrade": Job(f"from/{LAST_RELEASE}", "short", guest="6.12"),
+    "nvme copy": Job("workload/copy", guest="trixie"),
+    "kernel": Job("workload/boot", guest=DEBIAN),
+    "boot": Job("kind/ipxe", guest=FIRMWARE),
+    # It must fence and unfence a node before the node's writes time out.
+    "cluster-hosts": Job("workload/queued-writes", guest=DEBIAN, beside=False),
 }
-# --weekly adds one job of each suite that --full leaves out, and of some others: a text in the job's description.
+# --weekly adds one job of each suite that --full leaves out, and of some others.
 WEEKLY_JOBS = {
-    "reservations": "workload",
-    "restart": "one-copy order roles} fio what/lusd",
-    "rbd-features": "workload/clone",
-    "cluster-hosts": "workload/agents",
-    "calm": "what/osd-stop",
-    "nvme": "workload/forky",
+    "reservations": Job("workload"),
+    "restart": Job("one-copy order roles} fio what/lusd"),
+    "rbd-features": Job("workload/clone"),
+    "calm": Job("what/osd-stop"),
+    "cluster-hosts": Job("workload/agents", guest=DEBIAN),
+    "nvme": Job("workload/forky", guest="forky"),
 }
+# --ci runs this job of the suite smoke, to test the harness that all suites share.
+HARNESS, HARNESS_JOB = "harness", "block-size/512 digest/none one-copy roles/1-daemon"
+# The fewest cores that admission.py counts for a step with generous limits on durations, and for one that computes throughout.
+CORES_TIMED, CORES_BUSY = 0.75, 1.0
 # --soak runs every suite as it is, and these suites once more with a fragment that makes them harder.
 SOAK_FRAGMENTS = {"admin-model": "long", "thrash": "long", "calm": "overload", "failover": "long", "durability": "long", "stale-write": "long"}
 # Rust test programs that have a step of their own. `hostile` measures time.
@@ -83,7 +115,7 @@ LIMIT_SCRIPT = 600
 LIMIT_TESTS = 1800
 LIMIT_CHECK = 300
 LIMIT_SUITE = 1800
-# Also for optimized builds. At their low priority they get little CPU time while suites run.
+# For steps at a low priority, which get only the CPU time that other steps leave.
 LIMIT_BACKGROUND = 3 * 3600
 LIMIT_SOAK_JOB = 5400
 LIMIT_SOAK = 12 * 3600
@@ -103,6 +135,9 @@ class Check:
     beside: bool
     uses_shared_cluster: bool
     has_long_form: bool
+    cores_min: float
+    # Its Debian packages, in the format of packages.py.
+    prerequisites: dict[str, str]
 
     @classmethod
     def all(cls) -> list["Check"]:
@@ -113,11 +148,19 @@ class Check:
     def read(cls, path: pathlib.Path) -> "Check":
         text = path.read_text(errors="replace")
         settings = dict(re.findall(r"^# (tier|time-limit|beside|cluster): (\S+)$", text, re.MULTILINE))
-        tier, beside = settings.get("tier", "full"), settings.get("beside") == "others"
-        if tier not in (*DEV_TIERS, "full", "changed", "soak"):
-            raise Failure(f"{path}: unknown tier '{tier}'", "use default, ci, full, changed or soak")
+        tier, beside = settings.get("tier", "full"), "beside" in settings
+        if tier not in (*DEV_TIERS, "full", "weekly", "changed", "soak"):
+            raise Failure(f"{path}: unknown tier '{tier}'", "use default, ci, full, weekly, changed or soak")
+        if settings.get("beside") not in (None, "others", "few"):
+            raise Failure(f"{path}: unknown setting 'beside: {settings['beside']}'", "use others or few")
         shared = tier in DEV_TIERS or not (beside or settings.get("cluster") == "own")
-        return cls(path, tier, int(settings.get("time-limit", LIMIT_CHECK)), beside or tier in DEV_TIERS, shared, "qa.full()" in text)
+        limit, cores_min = int(settings.get("time-limit", LIMIT_CHECK)), CORES_TIMED if settings.get("beside") == "few" else 0
+        return cls(path, tier, limit, beside or tier in DEV_TIERS, shared, "qa.full()" in text, cores_min, _packages_of(path, False))
+
+    @property
+    def guest(self) -> str | None:
+        """test_prerequisites.py ensures that a check with a guest names the emulator."""
+        return DEBIAN if packages.VM.keys() <= self.prerequisites.keys() else None
 
 
 class Tiers:
@@ -134,8 +177,16 @@ class Tiers:
         self._release_cluster = SharedCluster("release cluster", WORK / "release", 1, "release", keep)
         self.clusters = (self._dev_cluster, self._release_cluster)
 
-    def gate(self, ci: bool = False) -> list[Step]:
-        """No step of this tier asserts on wall-clock time, so all of them can overlap. `ci` adds the lints and the slower tests."""
+    def with_clusters(self, chosen: Sequence[Step]) -> list[Step]:
+        """Adds the steps that start and stop the shared clusters."""
+        for cluster in self.clusters:
+            chosen = cluster.around(chosen)
+        return list(chosen)
+
+    def gate(self, ci: bool = False, staged: bool = False) -> list[Step]:
+        """No step of this tier asserts on wall-clock time, so all of them can overlap. `ci` adds the lints and the slower tests.
+
+        `staged` fits the steps into the stages of the release test."""
         cluster, cargo = self._dev_cluster, self._cargo
         static = {
             "tools": self._command(*PYTHON, "-m", "unittest", "discover", "-s", ROOT / "tools" / "lib"),
@@ -153,10 +204,11 @@ class Tiers:
         }
         everything = ("--locked", *build.ALL_FEATURES)
         # These steps only compute. At a low priority they use the time during which the tests wait.
+        limit = LIMIT_BACKGROUND if staged else LIMIT_CARGO
         lints = {
-            "clippy": self._command("nice", cargo, "clippy", *everything, "--all-targets", "--", "-D", "warnings", limit=LIMIT_CARGO),
-            "docs": self._command("nice", cargo, "doc", *everything, "--no-deps", env={**self._dev, "RUSTDOCFLAGS": "-D warnings"}, limit=LIMIT_CARGO),
-            "tests doc": self._command("nice", cargo, "test", *everything, "--doc", "--no-fail-fast", limit=LIMIT_CARGO, judge=steps.by_test_results),
+            "clippy": self._command("nice", cargo, "clippy", *everything, "--all-targets", "--", "-D", "warnings", limit=limit),
+            "docs": self._command("nice", cargo, "doc", *everything, "--no-deps", env={**self._dev, "RUSTDOCFLAGS": "-D warnings"}, limit=limit),
+            "tests doc": self._command("nice", cargo, "test", *everything, "--doc", "--no-fail-fast", limit=limit, judge=steps.by_test_results),
             "deny": lambda context: deny.policy(context, cargo, self._dev),
             "deny advisories": lambda context: deny.advisories(context, cargo, self._dev),
         }
@@ -180,34 +232,26 @@ class Tiers:
         def checks(tier: str) -> list[Step]:
             return [self._check(check, cluster, self._dev, (BUILD,)) for check in Check.all() if check.tier == tier]
 
+        harness = self._qa_run(HARNESS, "smoke", "--no-install", "--filter", HARNESS_JOB, env=self._dev)
         return [
-            Step(BUILD, lambda context: self._tests.build(context, LIMIT_CARGO), beside=True),
+            Step(BUILD, lambda context: self._tests.build(context, LIMIT_CARGO), beside=True, stage=Stage.BUILDS if staged else Stage.CHECKS),
             *_in_order(static | static_in_ci if ci else static),
             cluster_tests("cluster tests", of_lus=False),
             *checks("default"),
             *([cluster_tests("cluster tests of lus", of_lus=True), *checks("ci")] if ci else []),
-            *_in_order(tests, needs=(BUILD,)),
-            *_in_order(lints if ci else {}, after=(BUILD,)),
+            *(dataclasses.replace(step, cores_min=CORES_BUSY) for step in _in_order(tests, needs=(BUILD,))),
+            *(dataclasses.replace(step, background=staged) for step in _in_order(lints if ci else {}, after=(BUILD,))),
+            *([Step(HARNESS, harness, beside=True, needs=(BUILD,))] if ci else []),
         ]
 
     def full(self, on_change: bool = False) -> list[Step]:
-        """The steps that --full adds to --ci. Steps that measure time come last and run alone.
-
-        `on_change` adds the steps of --soak that --changed and --only can select."""
-        needs = (BUILD_RELEASE,)
-        wanted = [check for check in Check.all() if check.tier == "full" or (on_change and check.tier == "changed")]
-        # A check's time limit stands for its length.
-        checks = [self._check(check, self._release_cluster, self._release, needs) for check in sorted(wanted, key=lambda check: -check.limit)]
+        """The steps that --full adds to --ci. `on_change` adds the steps of --weekly and --soak that --changed and --only can select."""
+        checks = self._release_checks("full", "changed") if on_change else self._release_checks("full")
+        jobs = [self._job(f"suite {name}", name.split()[0], job) for name, job in FULL_JOBS.items()]
         simulation = self._rust(lambda program: program.name == SIMULATION, env={"LUS_SIM_SEEDS": "200", "LUS_SIM_ISCSI_SEEDS": "2000"}, limit=LIMIT_BACKGROUND)
-        computing = {"microbench": self._command(QA / "bench" / "micro", limit=LIMIT_BACKGROUND, judge=_with_last_line)}
-        if on_change:
-            # The instrumented build takes far longer than the run.
-            computing["fuzz"] = self._command(QA / "fuzz" / "run", "--seconds", "5", limit=LIMIT_BACKGROUND)
-        # Checks that run alone would otherwise build it while nothing else runs.
-        load = self._command("nice", self._cargo, "build", "--locked", "--release", "-p", "lus-load", limit=LIMIT_BACKGROUND)
-        last_release = self._command("nice", QA / "lib" / "build-released", LAST_RELEASE_COMMIT, limit=LIMIT_BACKGROUND)
-        upgrade = self._suite("suite upgrade", "upgrade", "--filter", f"from/{LAST_RELEASE}", *_fragment("upgrade", "short"))
-        jobs = [self._suite(f"suite {name}", name.split()[0], "--filter", job, *_fragment(name, fragment)) for name, (job, fragment) in FULL_JOBS.items()]
+        micro = self._command(QA / "bench" / "micro", limit=LIMIT_BACKGROUND, judge=_with_last_line)
+        # The instrumented build takes far longer than the run. A target fails if one input takes too long, so the step runs alone.
+        fuzz = Step("fuzz", self._command(QA / "fuzz" / "run", "--seconds", "5", limit=LIMIT_BACKGROUND))
 
         def attach_cycles(context: Context) -> Outcome:
             outcome = self._tests.run(context, lambda program: program.name == "lus_map", ["many_attach_cycles"], {"LUS_ATTACH_CYCLES": "100000"}, LIMIT_SUITE)
@@ -219,27 +263,25 @@ class Tiers:
             return outcome if outcome.failed or outcome.passed == len(TIMING_TESTS) else Outcome(failed=1, reason="a test in TIMING_TESTS does not exist")
 
         return [
-            self._build_release(),
-            Step("whole simulation", simulation, needs=(BUILD,), background=True),
-            Step("attach cycles", attach_cycles, needs=(BUILD,), beside=True),
-            # A fuzz target fails if one input takes too long, so it cannot run at the lowest priority.
-            *(Step(name, run, beside=True, after=needs, background=name != "fuzz") for name, run in computing.items()),
-            # The long steps start first, so that none is left to wait for at the end.
-            *(dataclasses.replace(job, cpu_bound=True) for job in jobs),
-            Step(BUILD_LAST_RELEASE, last_release, beside=True, after=needs),
-            dataclasses.replace(upgrade, needs=(*needs, BUILD_LAST_RELEASE)),
-            Step("build lus-load", load, beside=True, after=needs),
-            Step("qa runner", self._command(QA / "tests" / "test_runner.py", env=self._release, limit=LIMIT_SUITE), beside=True, needs=needs),
+            *self._builds(),
+            Step("microbench", micro, beside=True, needs=(BUILD_MICRO,), background=True),
+            # The lints get the spare CPU time first, because a check waits for them.
+            Step("whole simulation", simulation, beside=True, needs=(BUILD,), after=("deny",), background=True),
+            Step("attach cycles", attach_cycles, needs=(BUILD,), beside=True, cores_min=CORES_BUSY),
+            *jobs,
             *(self._suite(f"suite {name}", name) for name in FULL_SUITES),
+            *(self._tests_of_tools() if on_change else []),
             *(check for check in checks if check.beside),
             Step("hostile peers", self._rust(lambda program: program.name == HOSTILE), needs=(BUILD,)),
             Step("timing", timing, cluster=self._release_cluster, needs=(BUILD_RELEASE, BUILD)),
             *sorted((check for check in checks if not check.beside), key=lambda check: check.cluster is None),
+            *([fuzz] if on_change else []),
         ]
 
     def weekly(self) -> list[Step]:
-        """The steps that --weekly adds to --full, one at a time."""
-        return [dataclasses.replace(self._suite(f"weekly {suite}", suite, "--filter", job), beside=False) for suite, job in WEEKLY_JOBS.items()]
+        """The steps that --weekly adds to --full. Its jobs run one at a time."""
+        jobs = [self._job(f"weekly {suite}", suite, job._replace(beside=False)) for suite, job in WEEKLY_JOBS.items()]
+        return [self._build_guest("forky", after=(BUILD_TOOLS, *map(_image_step, _images()))), *self._tests_of_tools(), *jobs]
 
     def soak(self) -> list[Step]:
         """The long runs, one at a time."""
@@ -250,19 +292,20 @@ class Tiers:
             if check.has_long_form or check.tier in ("changed", "soak")
         ]
         commands = {
-            "simulation": (QA / "simulate", "--seeds", "10000"),
-            "iscsi simulation": (QA / "simulate", "--iscsi", "--seeds", "50000"),
             "fuzz": (QA / "fuzz" / "run", "--seconds", "900"),
             "churn": (QA / "bench" / "many", "--churn", "3600", "--churn-pause", "3"),
             "demo on a bare Debian": (QA / "fresh", "tools/vstart demo"),
             **{f"client {name}": (QA / "clients" / "prove", name) for name in ("qemu", "fio-verify", "durability", "multipath", "stale")},
         }
+        # Its last line has the random seed.
+        simulations = self._command(QA / "simulate", "--all", "--seeds", "10000", env=self._release, limit=LIMIT_SOAK, judge=_with_last_line)
         suites = sorted(path.name for path in SUITES.iterdir() if path.is_dir() and not path.name.startswith("."))
         return [
             self._build_release(),
             *sorted(checks, key=lambda check: check.cluster is None),
             *(self._suite(f"soak suite {name}", name, soak=True) for name in suites),
             *(self._suite(f"soak suite {name} {fragment}", name, *_fragment(name, fragment), soak=True) for name, fragment in SOAK_FRAGMENTS.items()),
+            Step("soak simulations", simulations),
             *(Step(f"soak {name}", self._command(*words, env=self._release, limit=LIMIT_SOAK), needs=needs) for name, words in commands.items()),
         ]
 
@@ -273,13 +316,62 @@ class Tiers:
         return lambda context: self._tests.run(context, wanted, arguments, env or {}, limit)
 
     def _build_release(self) -> Step:
-        words = ("nice", self._cargo, "build", "--locked", *build.arguments("release"))
-        return Step(BUILD_RELEASE, self._command(*words, limit=LIMIT_BACKGROUND), beside=True, after=(BUILD,))
+        words = ("nice", self._cargo, "build", "--locked", *build.arguments("release"), "--bin=lus-load")
+        return Step(BUILD_RELEASE, self._command(*words, limit=LIMIT_BACKGROUND), beside=True, stage=Stage.BUILDS)
+
+    def _builds(self) -> list[Step]:
+        """The later optimized builds reuse crates of the first. Guest images share a lock and apt's lists, so they take turns."""
+        last_release = self._command("nice", QA / "lib" / "build-released", LAST_RELEASE_COMMIT, limit=LIMIT_CARGO)
+        micro = self._command("nice", QA / "bench" / "micro", "--build-only", limit=LIMIT_CARGO)
+        images = _images()
+        return [
+            self._build_release(),
+            Step(BUILD_LAST_RELEASE, last_release, beside=True, after=(BUILD_RELEASE,), stage=Stage.BUILDS),
+            Step(BUILD_MICRO, micro, beside=True, after=(BUILD_RELEASE,), stage=Stage.BUILDS),
+            Step(BUILD_TOOLS, self._command(QA / "lib" / "build-tools", limit=LIMIT_SUITE), beside=True, stage=Stage.BUILDS),
+            *(self._build_guest(guest, after=(BUILD_TOOLS, *map(_image_step, images[:index]))) for index, guest in enumerate(images)),
+        ]
+
+    def _build_guest(self, guest: str, after: tuple[str, ...]) -> Step:
+        run = self._command(QA / "vm", "build", *(() if guest == DEBIAN else ("--kernel", guest)), limit=LIMIT_SUITE)
+        return Step(_image_step(guest), run, beside=True, after=after, stage=Stage.BUILDS)
+
+    def _tests_of_tools(self) -> list[Step]:
+        """Tests of qa/run and tools/vstart, not of the product."""
+        runner = self._command(QA / "tests" / "test_runner.py", env=self._release, limit=LIMIT_SUITE)
+        return [Step("qa runner", runner, beside=True, needs=(BUILD_RELEASE,)), *self._release_checks("weekly")]
+
+    def _release_checks(self, *tiers: str) -> list[Step]:
+        # Until a check is measured, its time limit stands for its length. Checks with equal shares fit together best.
+        checks = sorted((check for check in Check.all() if check.tier in tiers), key=lambda check: (check.cores_min, -check.limit))
+        made = [_with_guest(self._check(check, self._release_cluster, self._release, (BUILD_RELEASE,)), check.guest) for check in checks]
+        # This check asks cargo for an example of the dev build, and the lints hold the lock of that folder.
+        return [dataclasses.replace(step, needs=(*step.needs, BUILD), after=("tests doc",)) if step.name == "qa placement" else step for step in made]
+
+    def _job(self, name: str, suite: str, job: Job) -> Step:
+        step = self._suite(name, suite, "--filter", job.filter, *_fragment(suite, job.fragment))
+        needs = (*step.needs, BUILD_LAST_RELEASE) if suite == "upgrade" else step.needs
+        return _with_guest(dataclasses.replace(step, beside=job.beside, needs=needs), job.guest)
 
     def _suite(self, name: str, suite: str, *words: object, soak: bool = False) -> Step:
+        needs = (BUILD_RELEASE,) if soak else (BUILD_RELEASE, BUILD_TOOLS)
+        return Step(name, self._qa_run(name, suite, *words, env=self._release, soak=soak), beside=not soak, needs=needs)
+
+    def _qa_run(self, name: str, suite: str, *words: object, env: Mapping[str, str], soak: bool = False) -> Run:
         limit, job_limit = (LIMIT_SOAK, LIMIT_SOAK_JOB) if soak else (LIMIT_SUITE, LIMIT_SUITE - 100)
-        words = (QA / "run", f"lus/{suite}", "--no-build", "--timeout", job_limit, *words)
-        return Step(name, self._command(*words, env=self._release, limit=limit, judge=steps.by_last_line), beside=not soak, needs=(BUILD_RELEASE,))
+        # In qa/run's own folder, the following steps would displace the logs of a failed job.
+        archive = WORK / "jobs" / name.removeprefix("suite ").replace(" ", "-")
+        words = (QA / "run", f"lus/{suite}", "--no-build", "--timeout", job_limit, "--archive", archive, *words)
+
+        def run(context: Context) -> Outcome:
+            shutil.rmtree(archive, ignore_errors=True)
+            outcome: Outcome = steps.run_command(context, words, env, limit, steps.by_last_line)
+            if outcome.failed and archive.exists():
+                shutil.rmtree(archive.with_suffix(".failed"), ignore_errors=True)
+                subprocess.run(["cp", "--archive", "--link", archive, archive.with_suffix(".failed")], check=False)
+            return outcome
+
+        return run
 
     def _check(self, check: Check, shared: SharedCluster, environment: Mapping[str, str], needs: tuple[str, ...], prefix: str = "qa") -> Step:
         cluster = shared if check.uses_shared_cluster else None
@@ -295,7 +387,7 @@ class Tiers:
             stopped = cluster.stopped() if cluster else []
             return Outcome(failed=1, reason=f"it left {' '.join(stopped)} not running") if stopped and outcome.passed else outcome
 
-        return Step(f"{prefix} {check.path.name}", run, cluster=cluster, beside=check.beside, needs=needs)
+        return Step(f"{prefix} {check.path.name}", run, cluster=cluster, beside=check.beside, needs=needs, cores_min=check.cores_min)
 
     def _layout(self, context: Context) -> Outcome:
         words = [self._cargo, "metadata", "--format-version=1", "--no-deps"]
@@ -303,6 +395,28 @@ class Tiers:
         problems = layout.problems(ROOT, json.loads(done.stdout)) if done.returncode == 0 else [done.stderr]
         context.log.write_text("".join(f"{problem}\n" for problem in problems))
         return Outcome(failed=1) if problems else Outcome(passed=1)
+
+
+def prerequisites(chosen: Sequence[Step]) -> list[dict[str, str]]:
+    """The Debian packages that the checks and suites among these steps would otherwise install while other steps run."""
+    names = {step.name for step in chosen}
+    boot = [runpy.run_path(str(QA / "lib" / "san_boot" / "__init__.py"))["PACKAGES"]] if "suite boot" in names else []
+    return [*(check.prerequisites for check in Check.all() if f"qa {check.path.name}" in names), *boot]
+
+
+def _images() -> list[str]:
+    """The guests of --full that need an image."""
+    return sorted({job.guest for job in FULL_JOBS.values() if job.guest} - {FIRMWARE})
+
+
+def _image_step(guest: str) -> str:
+    return f"build guest {guest}"
+
+
+def _with_guest(step: Step, guest: str | None) -> Step:
+    if guest is None:
+        return step
+    return dataclasses.replace(step, stage=Stage.GUESTS, needs=step.needs if guest == FIRMWARE else (*step.needs, _image_step(guest)))
 
 
 def _in_order(runs: Mapping[str, Run], after: tuple[str, ...] = (), needs: tuple[str, ...] = ()) -> list[Step]:

@@ -66,6 +66,7 @@ def _parser():
     parser.add_argument("--archive", type=pathlib.Path, metavar="DIR", help="where the logs go (default: target/qa/archive/RUN; the latest few runs stay)")
     parser.add_argument("--keep", action="store_true", help="leave the cluster and the files of failed jobs")
     parser.add_argument("--no-build", action="store_true", help="take lusd and lus as they were built")
+    parser.add_argument("--no-install", action="store_true", help="install no Debian packages; a job that lacks one fails")
     parser.add_argument("--profile", choices=build.PROFILES, help="of lusd and lus (default release)")
     parser.add_argument("--port-base", type=_positive, default=18000, metavar="P", help="jobs take free ports from P on (default 18000)")
     parser.add_argument("--suites", type=pathlib.Path, default=SUITES, metavar="DIR", help="another folder of suites")
@@ -84,9 +85,12 @@ def _run(options):
     if not jobs:
         print("no job has what --filter asks for\n0 passed, 0 failed, 0 skipped")
         return EXIT_NOTHING_RAN
-    packages.ensure(True, packages.CLUSTER, packages.BUILD, packages.CLIENTS, packages.CHECKS, packages.NETWORK, packages.VM)
+    if options.no_install:
+        packages.ensure(False, packages.CLUSTER, packages.CLIENTS)
+    else:
+        packages.ensure(True, packages.CLUSTER, packages.BUILD, packages.CLIENTS, packages.CHECKS, packages.NETWORK, packages.VM)
     if any("lus_boot" in task for job in jobs for task in job["config"].get("tasks", [])):
-        packages.ensure(True, san_boot.PACKAGES)
+        packages.ensure(not options.no_install, san_boot.PACKAGES)
     options.profile = options.profile or build.default_profile("release")
     if not options.no_build:
         build.build(options.profile)

@@ -1,0 +1,42 @@
+"""The measured times of the release test's steps. `tools/check --save-times` renews the table from the last run."""
+
+import dataclasses
+import json
+import pathlib
+
+from results import Run
+from ui import Failure
+
+TABLE = pathlib.Path(__file__).with_name("step-times.json")
+
+
+@dataclasses.dataclass(frozen=True)
+class Times:
+    """One measurement of a step that passed."""
+
+    seconds: float
+    cpu_seconds: float
+    commit: str
+
+    @property
+    def cores(self) -> float:
+        return self.cpu_seconds / max(self.seconds, 1)
+
+
+def load(path: pathlib.Path = TABLE) -> dict[str, Times]:
+    try:
+        return {name: Times(float(row["seconds"]), float(row["cpu_seconds"]), row["commit"]) for name, row in json.loads(path.read_text()).items()}
+    except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
+        raise Failure(f"cannot read {path}: {error}", "restore it from git") from None
+
+
+def save(run: Run, names: set[str], path: pathlib.Path = TABLE) -> int:
+    """Renews the rows of the steps that passed in `run`, and returns their number. Rows that are not in `names` are dropped."""
+    new = {
+        name: Times(result.seconds, result.cpu_seconds, result.commit)
+        for name, result in run.results.items()
+        if name in names and run.has_passed(name) and result.cpu_seconds is not None
+    }
+    rows = [f"\n {json.dumps(name)}: {json.dumps(dataclasses.asdict(times))}" for name, times in sorted((load(path) | new).items()) if name in names]
+    path.write_text("{" + ",".join(rows) + "\n}\n")
+    return len(new)
