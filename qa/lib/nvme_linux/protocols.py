@@ -5,7 +5,7 @@ import qa
 from nvme_linux.testbed import SURE, Testbed
 
 TARGET = "iqn.2026-11.io.lus.qa:properties"
-# Files below /sys/block/DEVICE. doc/hosts/nvme.md lists those that differ.
+# Files below /sys/block/DEVICE. doc/hosts/nvme-reference.md lists those that differ.
 FILES = (
     "size",
     "ro",
