@@ -52,7 +52,8 @@ def deploy(gateways: Gateways) -> None:
     images.pack(lab)
     lab.gw1.run("cd /root/.ssh; [ -f id_ed25519 ] || ssh-keygen -N '' -t ed25519 -f id_ed25519; cp id_ed25519.pub /lab; ssh-keyscan gw2 >known_hosts")
     lab.gw2.run("cat /lab/id_ed25519.pub >>/root/.ssh/authorized_keys")
-    commands = _manual("Two gateways")
+    # The lab has only two hosts.
+    commands = [command.replace(" gw3", "") for command in _manual("Three gateways") if "ssh gw3" not in command]
     qa.require(0 < len(commands) <= 3, f"the manual takes {len(commands)} commands")
     with _port_in_use(lab.gw2, 7300):
         for command in commands:
