@@ -60,7 +60,7 @@ step counts as one. The exit status is 0 only if nothing failed. A skip is a fai
 def main():
     """Reads the command line and runs the steps."""
     options = _parser().parse_args()
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))
+    signal.signal(signal.SIGTERM, _terminate)
     try:
         sys.exit(_run(options))
     except Failure as failure:
@@ -70,6 +70,12 @@ def main():
     except KeyboardInterrupt:
         ui.report(Failure("interrupted"), PROGRAM)
         sys.exit(130)
+
+
+def _terminate(*_: object) -> None:
+    # timeout(1) sends the signal twice. A second exit would not wait for the steps to end, and would leave their clusters running.
+    signal.signal(signal.SIGTERM, lambda *_: None)
+    sys.exit(128 + signal.SIGTERM)
 
 
 def _parser():

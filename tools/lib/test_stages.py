@@ -83,6 +83,18 @@ class CpuTime(InFolder):
         self.assertTrue(steps.run_command(steps.Context("step", self.folder / "log"), [self.folder / "missing"], os.environ, 120).failed)
 
 
+class Termination(InFolder):
+    def test_a_second_sigterm_does_not_cut_the_cleanup_short(self):
+        shell = "trap 'kill $0; sleep 1; touch $1; exit' TERM; kill $0; while sleep 0.1; do :; done"
+        script = f"""import check, os, pathlib, steps
+words = ["sh", "-c", {shell!r}, os.getpid(), "{self.folder}/cleaned"]
+step = steps.Step("step", lambda context: steps.run_command(context, words, os.environ, 120))
+check._run = lambda _: steps.run_all([step], pathlib.Path("{self.folder}"))
+check.main()"""
+        done = subprocess.run([sys.executable, "-Bc", script], cwd=pathlib.Path(__file__).parent, capture_output=True)
+        self.assertEqual((done.returncode, (self.folder / "cleaned").exists()), (128 + signal.SIGTERM, True))
+
+
 class Admission(InFolder):
     def test_the_rules_hold_for_any_measurements_and_any_order_of_ends(self):
         names = [step.name for step in planned("--weekly")]
