@@ -131,6 +131,7 @@ WRITTEN_FOR: tuple[tuple[tuple[str, ...], tuple[str, ...]], ...] = (
     (("lus-map/src/value/default_wwn.rs", "doc/hosts/*.rules"), ("suite platforms", "suite platforms libvirt")),
     (("lusd/block/src/reserve*", "doc/hosts/clusters.md"), ("suite platforms watchdogs",)),
     (("tools/lus/src/access/host/test*", "*/host_test*", "lusd/block/src/stats/scratch.rs", "lusd/tasks/src/task_set/end.rs"), ("qa host-test",)),
+    (("lusd/rbd/src/*", "lusd/ceph/src/pool_space.rs", "lusd/ceph/src/full_probe.rs", "lusd/ceph/src/journal.rs"), ("qa full-pool",)),
     (("lusd/ceph/src/pending.rs", "tools/lus/src/cli/timeout.rs"), ("qa ceph-timeout",)),
 )
 

@@ -256,6 +256,18 @@ pub(crate) fn on_progress<F: FnMut(u64, u64)>(progress: &mut F) -> (sys::librbd_
     (Some(call::<F>), (&raw mut *progress).cast())
 }
 
+/// Like [`on_progress`], but `progress` ends the operation by returning a negated errno.
+pub(crate) fn on_progress_or_stop<F: FnMut(u64, u64) -> c_int>(
+    progress: &mut F,
+) -> (sys::librbd_progress_fn_t, *mut c_void) {
+    extern "C" fn call<F: FnMut(u64, u64) -> c_int>(offset: u64, total: u64, arg: *mut c_void) -> c_int {
+        crate::pending::note_progress();
+        // SAFETY: as in `on_progress`.
+        unsafe { (*arg.cast::<F>())(offset, total) }
+    }
+    (Some(call::<F>), (&raw mut *progress).cast())
+}
+
 fn remove<F: FnMut(u64, u64)>(pool: &crate::pool::Inner, name: &CString, mut progress: F) -> Result<()> {
     let (callback, arg) = on_progress(&mut progress);
     // SAFETY: the ioctx is live and the name is NUL-terminated. `arg` has the type that the callback expects and

@@ -36,6 +36,9 @@ pub enum Error {
         /// The path of the file.
         path: String,
     },
+    /// A call was not made, because it would take space in a full pool.
+    #[error("pool '{0}' is full; add OSDs, raise its quota or remove data")]
+    PoolFull(String),
     /// A monitor command failed.
     #[error("mon command {command}: {status} {errno}")]
     MonCommand {
@@ -95,6 +98,7 @@ impl Error {
     /// Returns the errno that best describes this error.
     pub fn errno(&self) -> Errno {
         match self {
+            Error::PoolFull(_) => Errno::ENOSPC,
             Error::Os { errno, .. } | Error::MonCommand { errno, .. } => *errno,
             Error::UnknownArgument(_) | Error::InvalidArgument { .. } => Errno::EINVAL,
             Error::FileTooLarge { .. } => Errno::from_raw(libc::EFBIG),

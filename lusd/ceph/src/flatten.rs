@@ -5,11 +5,10 @@
 //! flatten skips the object, so the data is lost once the parent is detached (Ceph tracker 68998).
 //! [`Image::finish_copyups`] must therefore run before each attempt to flatten.
 
-use std::ffi::{c_int, c_void};
-
 use lusd_ceph_sys as sys;
 use tokio::task::JoinSet;
 
+use crate::admin::on_progress_or_stop;
 use crate::error::check;
 use crate::object_map::{MAP_CHUNK, MAP_HEADER_BYTES, STATES_PER_BYTE, listed};
 use crate::{Error, Image, ImageHeader, Pool, ReadOp, Result, WriteOp};
@@ -117,22 +116,15 @@ impl Image {
     /// # Errors
     /// ECANCELED for such a restart; EINVAL for an image without a parent; EROFS if the lock owner rejects the request.
     pub async fn flatten(&self, mut progress: impl FnMut(u64, u64) + Send + 'static) -> Result<()> {
-        type Report<'a> = &'a mut dyn FnMut(u64, u64) -> c_int;
-        extern "C" fn call(offset: u64, total: u64, arg: *mut c_void) -> c_int {
-            // SAFETY: `arg` points to `report` below. librbd calls it from one thread at a time, and never after the
-            // flatten has returned.
-            unsafe { (*arg.cast::<Report<'_>>())(offset, total) }
-        }
         self.call("rbd_flatten_with_progress", move |inner| {
             let mut last = None;
-            let mut report: Report<'_> = &mut |offset, total| {
-                crate::pending::note_progress();
+            let mut report = |offset, total| {
                 progress(offset, total);
                 if last.replace(offset).is_some_and(|last| offset <= last) { -libc::ECANCELED } else { 0 }
             };
+            let (callback, arg) = on_progress_or_stop(&mut report);
             // SAFETY: the handle is live. The argument has the type that the callback expects and outlives the call.
-            let rc =
-                unsafe { sys::rbd_flatten_with_progress(inner.raw(), Some(call), (&raw mut report).cast()) };
+            let rc = unsafe { sys::rbd_flatten_with_progress(inner.raw(), callback, arg) };
             check("rbd_flatten_with_progress", inner.name(), rc).map(drop)
         })
         .await

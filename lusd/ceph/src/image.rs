@@ -118,6 +118,11 @@ pub struct ImageUpdates {
 }
 
 impl ImageUpdates {
+    /// Returns the image size in bytes, as of the last header change.
+    pub fn size(&self) -> u64 {
+        *self.sizes.borrow()
+    }
+
     /// Waits for the next header change and returns the image size in bytes, or `None` once the image is closed.
     /// Cancel-safe.
     pub async fn next(&mut self) -> Option<u64> {
@@ -395,6 +400,16 @@ impl Image {
     /// pool was deleted.
     pub fn data_pool_id(&self) -> Option<i64> {
         Some(self.inner.data_pool_id).filter(|id| *id >= 0)
+    }
+
+    /// Calls [`Pool::require_room`] for the data pool.
+    ///
+    /// # Errors
+    /// ENOSPC; ENOENT if the pool is gone.
+    pub async fn require_room(&self) -> Result<crate::PoolSpace> {
+        let pool =
+            self.inner.pool.as_ref().ok_or(Error::InvalidArgument { what: "an image without a pool" })?;
+        pool.cluster().pool_by_id(self.inner.data_pool_id, Some(pool.namespace())).await?.require_room().await
     }
 
     /// Returns the write rate in bytes per second that RBD QoS allows, from the image, pool and client options at open

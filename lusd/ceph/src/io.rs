@@ -63,7 +63,7 @@ trait Observer {
     fn attach(&mut self, op: *mut Op) -> Callback;
 }
 
-impl<F: FnOnce(bool) + Send> Observer for Observed<F> {
+impl<F: FnOnce(Result<(), Errno>) + Send> Observer for Observed<F> {
     fn attach(&mut self, op: *mut Op) -> Callback {
         self.op = op;
         complete_observed::<F>
@@ -115,9 +115,9 @@ pub struct Token {
 }
 
 impl Token {
-    /// `observer` is told whether the operation succeeded, before the completion is posted. It runs on a librbd thread,
+    /// `observer` is told the operation's result before the completion is posted. It runs on a librbd thread,
     /// so it must not block. If the operation cannot be submitted, the observer is dropped without a call.
-    pub fn observed(token: u64, observer: impl FnOnce(bool) + Send + 'static) -> Self {
+    pub fn observed(token: u64, observer: impl FnOnce(Result<(), Errno>) + Send + 'static) -> Self {
         Self { token, observer: Some(Box::new(Observed { op: std::ptr::null_mut(), observer })) }
     }
 }
@@ -221,10 +221,11 @@ impl Image {
     ///
     /// # Errors
     /// See [`SubmitError`].
-    pub fn flush(&self, queue: &Arc<CompletionQueue>, token: u64) -> Result<(), SubmitError> {
+    pub fn flush(&self, queue: &Arc<CompletionQueue>, token: impl Into<Token>) -> Result<(), SubmitError> {
+        let Token { token, observer } = token.into();
         let op = Op::new(queue, token, Some(self.inner.clone()), OpBuffers::None, 0);
         // SAFETY: live handle.
-        self.submit(op, None, |image, completion| unsafe { sys::rbd_aio_flush(image, completion) })
+        self.submit(op, observer, |image, completion| unsafe { sys::rbd_aio_flush(image, completion) })
     }
 
     /// Deallocates a range, best effort. librbd skips any part that does not cover whole units of
@@ -395,11 +396,14 @@ extern "C" fn complete(completion: sys::rbd_completion_t, op: *mut c_void) {
 }
 
 /// Like [`complete`], and calls the observer first.
-extern "C" fn complete_observed<F: FnOnce(bool)>(completion: sys::rbd_completion_t, arg: *mut c_void) {
+extern "C" fn complete_observed<F: FnOnce(Result<(), Errno>)>(
+    completion: sys::rbd_completion_t,
+    arg: *mut c_void,
+) {
     // SAFETY: `arg` is the box that was leaked for this completion, and `attach` chose this callback for its type.
     let Observed { op, observer } = *unsafe { Box::from_raw(arg.cast::<Observed<F>>()) };
     // SAFETY: `completion` is live during its callback.
-    observer(unsafe { sys::rbd_aio_get_return_value(completion) } >= 0);
+    observer(to_result(unsafe { sys::rbd_aio_get_return_value(completion) }));
     complete(completion, op.cast());
 }
 
@@ -433,7 +437,10 @@ extern "C" fn complete_awaited(completion: sys::rbd_completion_t, arg: *mut c_vo
         sys::rbd_aio_release(completion);
         (result, *Box::from_raw(arg.cast::<Awaited>()))
     };
-    let errno = || Errno::from_raw(i32::try_from(result).unwrap_or(i32::MIN));
-    let _ = sender.send(if result >= 0 { Ok(()) } else { Err(errno()) });
+    let _ = sender.send(to_result(result));
     drop(image);
+}
+
+fn to_result(returned: isize) -> Result<(), Errno> {
+    if returned >= 0 { Ok(()) } else { Err(Errno::from_raw(i32::try_from(returned).unwrap_or(i32::MIN))) }
 }

@@ -95,15 +95,22 @@ impl Pool {
             // SAFETY: the ioctx is live and not shared yet.
             let id = unsafe {
                 sys::rados_ioctx_set_namespace(io, c_namespace.as_ptr());
-                // With FULL_TRY, a write that needs more space in a full pool fails with ENOSPC or EDQUOT, while other
-                // writes still succeed: LUS map updates, LU record updates of unchanged size, locking and image
-                // removal. Without it, librados silently blocks all writes until space is freed.
+                // Without FULL_TRY, librados blocks all writes to a full pool, also those of a failover or of an image's
+                // removal. With it, Ceph no longer protects its OSDs from an image's data: see `pool_space`.
                 sys::rados_set_pool_full_try(io);
                 sys::rados_ioctx_get_id(io)
             };
             Ok(Pool { inner: Arc::new(Inner { io, id, name, namespace, cluster }) })
         })
         .await
+    }
+
+    /// Opens another handle, whose writes wait while the pool is full.
+    pub(crate) async fn without_full_try(&self) -> Result<Pool> {
+        let pool = self.cluster().pool_by_id(self.id(), Some(self.namespace())).await?;
+        // SAFETY: the ioctx is live and not shared yet.
+        unsafe { sys::rados_unset_pool_full_try(pool.inner.io) };
+        Ok(pool)
     }
 
     /// The pool's name.

@@ -132,17 +132,21 @@ impl Image {
     /// must not block.
     ///
     /// # Errors
-    /// ENOENT; EROFS while another client holds the lock.
+    /// ENOENT; EROFS while another client holds the lock; ENOSPC once the data pool is full.
     pub async fn roll_back(
         &self,
         snapshot: &str,
-        progress: impl FnMut(u64, u64) + Send + 'static,
+        mut progress: impl FnMut(u64, u64) + Send + 'static,
     ) -> Result<()> {
         let c_name = name_cstring("snapshot name", snapshot)?;
+        let space = self.require_room().await?;
         // librbd reports no progress while it shrinks an image that has grown since the snapshot.
         self.call_with_probes("rbd_snap_rollback_with_progress", move |inner| {
-            let mut progress = progress;
-            let (callback, arg) = on_progress(&mut progress);
+            let mut report = |done, total| {
+                progress(done, total);
+                if space.is_full() { -libc::ENOSPC } else { 0 }
+            };
+            let (callback, arg) = crate::admin::on_progress_or_stop(&mut report);
             // SAFETY: the handle is live and the name is NUL-terminated. `arg` has the type that the callback expects
             // and outlives the call.
             let rc =

@@ -5,7 +5,7 @@
 //!   [checks the fence](StoredImage::check_fence), at the same time.
 //! * An *unlisted* object exists although the map denies it, as after an interrupted `rbd snap rollback`. Its old data would
 //!   replace the zeroes with the next write to the object. So after a deallocation, the OSDs are asked once about each object
-//!   that is not known to be listed. One that exists gets a short write of zeroes, which lists it, and a second deallocation.
+//!   that is not known to be listed. One that exists gets one block of zeroes, which lists it, and a second deallocation.
 //!
 //! For a listed object, the steps after the first deallocation change nothing, so they are harmless after an abort, while
 //! the range stays locked. Like any write, they uncover the rest of an unlisted object.
@@ -13,21 +13,23 @@
 //! An image with mirror snapshots needs [other steps](crate::mirrored), which begin with queries. The first deallocation
 //! after a change of the header therefore waits until that has been read. To the shard, such a delay looks like a slow OSD.
 //! A snapshot waits for all steps, so that an aborted deallocation cannot land after it.
+//!
+//! A full pool needs [other steps](crate::full_pool) too. Every step changes whole blocks, because an overlapping write can
+//! land between any two.
 
 use std::sync::Arc;
 
 use arc_swap::ArcSwapOption;
-use bytes::BytesMut;
-use lusd_ceph::{Errno, Error, Image, Layout};
-use lusd_completion::{CompletionQueue, Mapped, Op, OpBuffers};
+use lusd_ceph::{Errno, Error, Layout};
+use tokio::sync::Mutex;
 
+use crate::ceph::Librbd;
+use crate::full_pool;
 use crate::listed_objects::ListedObjects;
 use crate::mirrored::MirroredRange;
 use crate::object_parts::{Part, parts};
+use crate::space::{Room, is_no_space};
 use crate::stored_image::{Description, StoredImage};
-
-/// The length of the write that makes librbd list an object. It never grows the object, so a full pool accepts it.
-const LISTING_WRITE_BYTES: u64 = 1;
 
 /// The objects about which the OSDs and the object map agree. They do so for as long as this daemon holds the lock.
 struct Verified {
@@ -36,34 +38,42 @@ struct Verified {
 }
 
 /// Deallocates the ranges of one image.
-pub(crate) struct Deallocator {
-    stored: Arc<StoredImage>,
+pub(crate) struct Deallocator<L: Librbd> {
+    stored: Arc<StoredImage<L::Osds>>,
+    block_size: u64,
+    /// Held by a deallocation in a full pool. Another one could shorten an object between its read and its truncation.
+    in_full_pool: Mutex<()>,
     /// `None` until the image may have unlisted objects.
     verified: ArcSwapOption<Verified>,
 }
 
 /// One range that is being deallocated or queried.
-pub(crate) struct Deallocation {
-    owner: Arc<Deallocator>,
-    image: Image,
+pub(crate) struct Deallocation<L: Librbd> {
+    owner: Arc<Deallocator<L>>,
+    image: L,
     offset: u64,
     len: u64,
     /// The objects that may have been unlisted before librbd got the range. A write can list one at any time afterwards.
     suspects: Vec<Part>,
 }
 
-impl Deallocator {
-    pub(crate) fn new(stored: Arc<StoredImage>) -> Arc<Self> {
-        Arc::new(Self { stored, verified: ArcSwapOption::empty() })
+impl<L: Librbd> Deallocator<L> {
+    pub(crate) fn new(stored: Arc<StoredImage<L::Osds>>, block_size: u64) -> Arc<Self> {
+        Arc::new(Self {
+            stored,
+            block_size,
+            in_full_pool: Mutex::default(),
+            verified: ArcSwapOption::empty(),
+        })
     }
 
     /// Prepares the work on a range. `listed` has objects that the object map is known to list.
     pub(crate) fn prepare(
         self: &Arc<Self>,
-        image: &Image,
+        image: &L,
         (offset, len): (u64, u64),
         listed: Option<&ListedObjects>,
-    ) -> Deallocation {
+    ) -> Deallocation<L> {
         let (layout, verified) = (image.layout(), self.verified.load());
         // The table of listed objects ignores striping.
         let known = [listed.filter(|_| layout.stripe_count == 1), verified.as_ref().map(|it| &it.objects)];
@@ -73,87 +83,104 @@ impl Deallocator {
     }
 }
 
-impl Deallocation {
-    /// Submits the deallocation, which completes on `queue`. `observer` is told before that whether it has succeeded. Call
-    /// it inside a tokio runtime.
-    pub(crate) fn submit(
-        self,
-        queue: &Arc<CompletionQueue>,
-        token: u64,
-        observer: Option<impl FnOnce(bool) + Send + 'static>,
-    ) -> Result<(), Errno> {
-        let is_ordinary = self.owner.stored.is_known_unmirrored(self.image.header_changes());
-        let zeroed = is_ordinary.then(|| self.start()).transpose()?;
-        let preparation = self.image.prepare_write();
-        let op = Op::new(queue, token, None, OpBuffers::None, 0);
-        tokio::spawn(async move {
-            let result = self.run(zeroed).await;
-            drop(preparation);
-            if let Some(observer) = observer {
-                observer(result.is_ok());
+impl<L: Librbd> Deallocation<L> {
+    /// Starts the deallocation. The returned future performs the remaining steps, and must run to its end.
+    pub(crate) fn submit(self) -> impl Future<Output = Result<(), Errno>> + Send {
+        let has_room = self.image.room() == Room::Available;
+        let is_ordinary = has_room && self.owner.stored.is_known_unmirrored(self.image.header_changes());
+        let (preparation, zeroed) = (self.image.prepare_write(), is_ordinary.then(|| self.start()));
+        async move {
+            let mut result = if has_room { self.run(zeroed).await } else { Err(Errno::ENOSPC) };
+            if result.is_err_and(is_no_space) {
+                result = self.run_in_full_pool().await;
             }
-            end(op, result);
-        });
-        Ok(())
+            drop(preparation);
+            result
+        }
     }
 
-    /// Queries the extents that need a deallocation, and completes on `queue` with them as [`Mapped`].
-    pub(crate) fn query(self, queue: &Arc<CompletionQueue>, token: u64) {
-        let fence = self.owner.stored.check_fence();
-        let mut op = Op::new(queue, token, None, OpBuffers::None, 0);
-        tokio::spawn(async move {
-            let (mut extents, fence, existing) = tokio::join!(
-                self.image.extents_or_all(self.offset, self.len),
-                fence,
-                self.existing_suspects()
-            );
-            let layout = self.image.layout();
-            // The range of a striped object spans its whole object set.
-            let set_bytes = layout.object_size * layout.stripe_count;
-            let result = fence.and(existing).map(|existing| {
-                extents.extend(existing.iter().map(|part| (part.offset / set_bytes * set_bytes, set_bytes)));
-                op.set_buffers(OpBuffers::Read(BytesMut::from(Mapped::write(extents))));
-            });
-            end(op, result);
-        });
+    /// Queries the extents that need a deallocation.
+    pub(crate) async fn query(self) -> Result<Vec<(u64, u64)>, Errno> {
+        let (mut extents, fence, existing) = tokio::join!(
+            self.image.extents_or_all(self.offset, self.len),
+            self.owner.stored.check_fence(),
+            self.existing_suspects()
+        );
+        let layout = self.image.layout();
+        // The range of a striped object spans its whole object set.
+        let set_bytes = layout.object_size * layout.stripe_count;
+        extents
+            .extend(fence.and(existing)?.iter().map(|part| (part.offset / set_bytes * set_bytes, set_bytes)));
+        Ok(extents)
     }
 
     /// Submits an ordinary deallocation, and a check of the fence.
-    fn start(&self) -> Result<impl Future<Output = Result<(), Errno>> + use<>, Errno> {
+    fn start(&self) -> impl Future<Output = Result<(), Errno>> + Send + use<L> {
         let (zeroed, fence) =
-            (self.image.zero(self.offset, self.len, false)?, self.owner.stored.check_fence());
-        Ok(async {
+            (self.image.zero(self.offset, self.len, false), self.owner.stored.check_fence());
+        async {
             // Neither result may end the operation early, since librbd could still change the range.
             let (zeroed, fence) = tokio::join!(zeroed, fence);
             zeroed.and(fence)
-        })
+        }
     }
 
     /// Completes the deallocation. `started` is the result of [`Self::start`], if that has been called.
     async fn run(&self, started: Option<impl Future<Output = Result<(), Errno>>>) -> Result<(), Errno> {
-        let mirrored = MirroredRange {
-            image: &self.image,
-            stored: &self.owner.stored,
-            offset: self.offset,
-            len: self.len,
-        };
         if let Some(zeroed) = started {
             zeroed.await?;
-        } else if let Some(description) = self.describe().await?.filter(|it| it.is_mirrored) {
-            return mirrored.deallocate(&description).await;
+        } else if let Some(description) = self.describe().await?.filter(|it| it.header.is_mirrored) {
+            return self.mirrored().deallocate(&description).await;
         } else {
-            self.start()?.await?;
+            self.start().await?;
         }
-        self.zero_unlisted().await?;
-        // The first mirror snapshot may have come before the deallocation.
-        if self.describe().await?.is_some_and(|it| it.is_mirrored) {
-            mirrored.deallocate_all_objects().await?;
+        if !self.list_suspects().await?.is_empty() {
+            self.image.zero(self.offset, self.len, false).await?;
+        }
+        self.repair_if_mirrored().await
+    }
+
+    /// Deallocates the range if that takes no space. With a snapshot the OSD would clone each object, and with a parent
+    /// librbd would create it.
+    async fn run_in_full_pool(&self) -> Result<(), Errno> {
+        let _turn = self.owner.in_full_pool.lock().await;
+        let owns_its_data =
+            self.describe().await?.is_some_and(|it| !it.header.has_snapshots && !it.header.has_parent);
+        if !owns_its_data || self.image.room() == Room::JournalStopped {
+            return Err(Errno::ENOSPC);
+        }
+        let deallocate = || full_pool::deallocate(&self.image, self.offset..self.offset + self.len);
+        deallocate().await?;
+        let written = self.list_suspects().await?;
+        if !written.is_empty() {
+            self.image.zero_all(written, false).await?;
+            deallocate().await?;
+        }
+        self.owner.stored.check_fence().await?;
+        self.repair_if_mirrored().await
+    }
+
+    /// The first mirror snapshot may have come before the deallocation.
+    async fn repair_if_mirrored(&self) -> Result<(), Errno> {
+        if self.describe().await?.is_some_and(|it| it.header.is_mirrored) {
+            self.mirrored().deallocate_all_objects().await?;
         }
         Ok(())
     }
 
+    fn mirrored(&self) -> MirroredRange<'_, L> {
+        let Deallocator { stored, block_size, .. } = &*self.owner;
+        MirroredRange {
+            image: &self.image,
+            stored,
+            block_size: *block_size,
+            offset: self.offset,
+            len: self.len,
+        }
+    }
+
     /// Returns a description that knows every snapshot which has affected a completed write.
-    async fn describe(&self) -> Result<Option<Arc<Description>>, Errno> {
+    async fn describe(&self) -> Result<Option<Arc<Description<L::Osds>>>, Errno> {
         let stored = &self.owner.stored;
         // librbd resumes writes before it announces the new snapshot.
         let described = if self.image.is_taking_snapshot() {
@@ -168,23 +195,16 @@ impl Deallocation {
         }
     }
 
-    /// Zeroes the range in the objects that librbd may have skipped although they exist.
-    async fn zero_unlisted(&self) -> Result<(), Errno> {
+    /// Makes librbd list the objects that it may have skipped although they exist. Returns the blocks that were
+    /// written for that. If there are any, the range has to be deallocated again.
+    async fn list_suspects(&self) -> Result<Vec<(u64, u64)>, Errno> {
         let existing = self.existing_suspects().await?;
-        if existing.is_empty() {
-            return Ok(());
-        }
-        let list = |part: &Part| self.image.zero(part.offset, LISTING_WRITE_BYTES, true);
-        let mut result = Ok(());
-        for write in Vec::from_iter(existing.iter().map(list)) {
-            result = result.and(async { write?.await }.await);
-        }
-        result?;
-        self.image.zero(self.offset, self.len, false)?.await?;
+        let blocks = Vec::from_iter(existing.iter().map(|part| (part.offset, self.owner.block_size)));
+        self.image.zero_all(blocks.clone(), true).await?;
         if let Some(verified) = &*self.owner.verified.load() {
             existing.iter().for_each(|part| verified.objects.insert(part.object));
         }
-        Ok(())
+        Ok(blocks)
     }
 
     /// Returns the suspects that reach into the range, and records those that do not exist as verified.
@@ -193,10 +213,10 @@ impl Deallocation {
         if self.suspects.is_empty() {
             return Ok(existing);
         }
-        let Some(description) = self.describe().await?.filter(|it| it.may_have_unlisted) else {
+        let Some(description) = self.describe().await?.filter(|it| it.header.may_have_unlisted) else {
             return Ok(existing);
         };
-        let verified = self.verified(description.objects.end);
+        let verified = self.verified(description.header.size);
         for (part, size) in description.sizes_of(&self.suspects).await? {
             match size {
                 None => verified.objects.insert(part.object),
@@ -218,8 +238,4 @@ impl Deallocation {
             verified
         })
     }
-}
-
-fn end(op: Box<Op>, result: Result<(), Errno>) {
-    op.end(result.map_or_else(|errno| -(errno.raw() as isize), |()| 0));
 }

@@ -1,9 +1,11 @@
 //! The `rbd:` back end: stores a logical unit's blocks in an RBD image, through librbd. Reads go
-//! directly to the OSDs where [`native`] allows it.
+//! directly to the OSDs where [`native`] allows it. The crate's README lists its assumptions about Ceph.
 #![forbid(unsafe_code)]
 
+mod ceph;
 mod data_objects;
 mod deallocation;
+mod full_pool;
 mod holes;
 mod listed_objects;
 mod mirrored;
@@ -12,46 +14,76 @@ mod object_ends;
 mod object_parts;
 mod read;
 pub mod settings;
+#[cfg(test)]
+mod simulation;
+pub mod space;
 mod stored_image;
 mod write_tracker;
 
 use std::sync::Arc;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use lusd_block::backend::{
     Backend, BackendError, BackendFuture, Preparation, Primitive, Submitted, fully_mapped,
 };
 use lusd_block::erase;
 use lusd_block::shard::ShardContext;
 use lusd_ceph::{Errno, Image, Pool, Token};
+use lusd_completion::{CompletionQueue, Mapped, Op, OpBuffers};
 use lusd_scsi::Operation;
 use smallvec::{SmallVec, smallvec};
 
+use self::ceph::{OpenImage, RadosImage};
 use self::deallocation::{Deallocation, Deallocator};
 use self::native::{NativeClient, NativeReads};
+use self::space::{ImageSpace, Room};
 use self::stored_image::StoredImage;
 
 /// An RBD image that is open read-write, with its exclusive lock held.
 pub struct RbdBackend {
-    image: Image,
+    open: OpenImage,
     /// The image's native reads. `None` if its RADOS client has none.
     native: Option<NativeReads>,
     stored: Arc<StoredImage>,
-    deallocator: Arc<Deallocator>,
+    deallocator: Arc<Deallocator<OpenImage>>,
 }
 
 impl RbdBackend {
     /// Serves `image`, which is in `pool`. The caller must hold the exclusive lock, and must have fenced the previous
     /// owner.
-    pub fn new(image: Image, pool: Pool, native: Option<NativeClient>) -> Self {
-        let stored = StoredImage::new(pool.clone(), image.id().to_owned());
+    pub fn new(
+        image: Image,
+        pool: Pool,
+        space: Arc<ImageSpace>,
+        block_size: u64,
+        native: Option<NativeClient>,
+    ) -> Self {
+        let stored = StoredImage::new(RadosImage { pool: pool.clone(), id: image.id().to_owned() });
         let native = native.map(|client| NativeReads::new(client, pool, image.clone(), stored.clone()));
-        Self { image, native, deallocator: Deallocator::new(stored.clone()), stored }
+        let deallocator = Deallocator::new(stored.clone(), block_size);
+        Self { open: OpenImage { image, space }, native, deallocator, stored }
     }
 
-    fn deallocation(&self, offset: u64, len: u64) -> Deallocation {
+    fn deallocation(&self, offset: u64, len: u64) -> Deallocation<OpenImage> {
         let listed = self.native.as_ref().and_then(NativeReads::listed);
-        self.deallocator.prepare(&self.image, (offset, len), listed.as_deref())
+        self.deallocator.prepare(&self.open, (offset, len), listed.as_deref())
+    }
+
+    /// Returns the token of a change or a flush, whose result goes to `observer` and to the state of the journal.
+    #[inline]
+    fn tracked(&self, token: u64, observer: Option<impl FnOnce(bool) + Send + 'static>) -> Token {
+        let journaled = self.open.space.is_journaled().then(|| self.open.space.clone());
+        if observer.is_none() && journaled.is_none() {
+            return token.into();
+        }
+        Token::observed(token, move |result| {
+            if let Some(space) = journaled {
+                space.note_result(result);
+            }
+            if let Some(observer) = observer {
+                observer(result.is_ok());
+            }
+        })
     }
 }
 
@@ -60,9 +92,18 @@ impl Backend for RbdBackend {
         if self.native.as_ref().is_some_and(|native| native.submit(shard, &op, token)) {
             return Submitted::Pending;
         }
+        let allocates = matches!(
+            op,
+            Primitive::Write { .. }
+                | Primitive::WriteSame { .. }
+                | Primitive::WriteZeroes { may_unmap: false, .. }
+        );
+        if allocates && self.open.space.room() != Room::Available {
+            return Submitted::Done(Err(BackendError::NoSpace));
+        }
         let observer = self.native.as_ref().and_then(|native| native.track(&op));
-        let tracked = |observer: Option<_>| observer.map_or(token.into(), |it| Token::observed(token, it));
-        let (image, queue) = (&self.image, &shard.queue);
+        let tracked = |observer| self.tracked(token, observer);
+        let (image, queue) = (&self.open.image, &shard.queue);
         let result = match op {
             Primitive::Read { offset, len } => {
                 read::submit(image, &self.stored, queue, token, (offset, len), ())
@@ -71,10 +112,15 @@ impl Backend for RbdBackend {
                 let buffers: SmallVec<[Bytes; 2]> = smallvec![data];
                 image.write(queue, tracked(observer), offset, buffers)
             }
-            Primitive::Flush => image.flush(queue, token),
+            // Completed writes are durable, so a flush only has to notice a lost lock.
+            Primitive::Flush if self.open.space.room() == Room::JournalStopped => {
+                let fence = self.stored.check_fence();
+                return spawn(queue, token, async { fence.await.map(|()| None) });
+            }
+            Primitive::Flush => image.flush(queue, tracked(observer)),
             Primitive::Mapped { offset, len } if image.rate_limit().is_some() => {
-                self.deallocation(offset, len).query(queue, token);
-                Ok(())
+                let extents = self.deallocation(offset, len).query();
+                return spawn(queue, token, async { extents.await.map(Some) });
             }
             Primitive::Mapped { offset, len } => return Submitted::Done(Ok(fully_mapped(offset, len))),
             Primitive::Hole { offset, len } => {
@@ -82,11 +128,22 @@ impl Backend for RbdBackend {
                 if listed.is_some_and(|listed| listed.contains_any(offset, len)) {
                     return Submitted::Done(Ok(Bytes::new()));
                 }
-                holes::query(&self.stored, queue, token, (offset, len), image.header_changes());
-                Ok(())
+                let (stored, header_changes) = (self.stored.clone(), image.header_changes());
+                return spawn(queue, token, async move {
+                    Ok(holes::is_hole(&stored, offset, len, header_changes)
+                        .await
+                        .then(|| vec![(offset, len)]))
+                });
             }
             Primitive::WriteZeroes { offset, len, may_unmap: true } => {
-                return submitted(self.deallocation(offset, len).submit(queue, token, observer));
+                let deallocated = self.deallocation(offset, len).submit();
+                return spawn(queue, token, async {
+                    let result = deallocated.await;
+                    if let Some(observer) = observer {
+                        observer(result.is_ok());
+                    }
+                    result.map(|()| None)
+                });
             }
             Primitive::WriteZeroes { offset, len, may_unmap: false } => {
                 image.write_zeroes(queue, tracked(observer), offset, len, true)
@@ -95,19 +152,22 @@ impl Backend for RbdBackend {
                 image.write_same(queue, tracked(observer), offset, len, pattern)
             }
         };
-        submitted(result.map_err(|refused| refused.errno))
+        match result {
+            Ok(()) => Submitted::Pending,
+            Err(refused) => Submitted::Done(Err(BackendError::from_errno(refused.errno))),
+        }
     }
 
     fn prepare_write(&self) -> Option<Preparation> {
-        Some(Box::new(self.image.prepare_write()))
+        Some(Box::new(self.open.image.prepare_write()))
     }
 
     fn announce_stall(&self) -> Option<Preparation> {
-        Some(Box::new(self.image.announce_stall()))
+        Some(Box::new(self.open.image.announce_stall()))
     }
 
     fn extents(&self, offset: u64, len: u64) -> BackendFuture<Vec<(u64, u64)>> {
-        let (image, fence) = (self.image.clone(), self.stored.check_fence());
+        let (image, fence) = (self.open.image.clone(), self.stored.check_fence());
         Box::pin(async move {
             let (extents, fence) = tokio::join!(image.extents(offset, len), fence);
             fence.and(extents.map_err(|error| error.errno()))
@@ -115,17 +175,29 @@ impl Backend for RbdBackend {
     }
 
     fn set_metadata(&self, key: &'static str, value: Option<&'static str>) -> BackendFuture<()> {
-        let image = self.image.clone();
+        let image = self.open.image.clone();
         Box::pin(async move { image.set_metadata(key, value).await.map_err(|error| error.errno()) })
     }
 }
 
-#[inline]
-fn submitted(result: Result<(), Errno>) -> Submitted {
-    match result {
-        Ok(()) => Submitted::Pending,
-        Err(errno) => Submitted::Done(Err(BackendError::from_errno(errno))),
-    }
+/// Runs an operation of several steps, and completes it on `queue`. Its result may be a list of extents.
+fn spawn(
+    queue: &Arc<CompletionQueue>,
+    token: u64,
+    steps: impl Future<Output = Result<Option<Vec<(u64, u64)>>, Errno>> + Send + 'static,
+) -> Submitted {
+    let mut op = Op::new(queue, token, None, OpBuffers::None, 0);
+    tokio::spawn(async move {
+        match steps.await {
+            Ok(None) => op.end(0),
+            Ok(Some(extents)) => {
+                op.set_buffers(OpBuffers::Read(BytesMut::from(Mapped::write(extents))));
+                op.end(0);
+            }
+            Err(errno) => op.end(-(errno.raw() as isize)),
+        }
+    });
+    Submitted::Pending
 }
 
 /// The failure state that an interrupted SANITIZE or FORMAT UNIT has left on `image`, if any.

@@ -4,29 +4,36 @@
 //! (`deep_copy::ObjectCopyRequest::compute_zero_ops`, <https://tracker.ceph.com/issues/58852>). Otherwise the copy keeps
 //! its old data. With several snapshots in one transfer, it can also lose the rest of the object.
 //!
-//! So the last byte of the range in each object, the *marker*, is written as data, and only the other bytes are deallocated.
+//! So the last block of the range in each object, the *marker*, is written as data, and only the blocks before it are
+//! deallocated. Those behind it were holes, and may by now hold the marker of another range.
 //! A snapshot that has begun earlier, or that skips the quiesce, could separate the two steps. They are then repeated. The objects stay,
 //! almost empty.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use lusd_ceph::{Errno, Image, Layout};
+use lusd_ceph::{Errno, Layout};
 
+use crate::ceph::Librbd;
 use crate::object_parts::{Part, parts};
 use crate::stored_image::{Description, StoredImage};
 
+/// The most gaps in flight. A striped image can have one for each stripe unit.
+const GAPS_MAX: usize = 256;
+
 /// One range of a mirrored image.
-pub(crate) struct MirroredRange<'a> {
-    pub(crate) image: &'a Image,
-    pub(crate) stored: &'a StoredImage,
+pub(crate) struct MirroredRange<'a, L: Librbd> {
+    pub(crate) image: &'a L,
+    pub(crate) stored: &'a StoredImage<L::Osds>,
+    pub(crate) block_size: u64,
     pub(crate) offset: u64,
     pub(crate) len: u64,
 }
 
-impl MirroredRange<'_> {
-    /// Deallocates the range. It creates no object and grows none, unless the image is a clone.
-    pub(crate) async fn deallocate(&self, description: &Arc<Description>) -> Result<(), Errno> {
-        if description.has_parent {
+impl<L: Librbd> MirroredRange<'_, L> {
+    /// Deallocates the range. It creates no object, unless the image is a clone.
+    pub(crate) async fn deallocate(&self, description: &Arc<Description<L::Osds>>) -> Result<(), Errno> {
+        if description.header.has_parent {
             return self.deallocate_all_objects().await;
         }
         let parts = Vec::from_iter(parts(self.image.layout(), self.offset, self.len));
@@ -44,44 +51,54 @@ impl MirroredRange<'_> {
     /// Zeroes the range, whose objects have the given sizes. Each read of the snapshot sequence also checks the fence.
     async fn zero(&self, mut sequence: u64, objects: impl Iterator<Item = (Part, u64)>) -> Result<(), Errno> {
         let end = self.offset + self.len;
-        let markers = markers(self.image.layout(), end, objects);
+        let markers = markers(self.image.layout(), self.block_size, end, objects);
         if markers.is_empty() {
             return Ok(());
         }
+        let gaps = gaps(self.image.layout(), self.offset, end, &markers);
         loop {
             // The markers come first, because librbd skips the deallocation of an object that its map does not list.
-            self.zero_all(markers.iter().map(|&marker| (marker, 1)), true).await?;
-            self.zero_all(gaps(self.offset, end, &markers), false).await?;
+            self.image
+                .zero_all(markers.values().map(|&marker| (marker, self.block_size)).collect(), true)
+                .await?;
+            for batch in gaps.chunks(GAPS_MAX) {
+                self.image.zero_all(batch.to_vec(), false).await?;
+            }
             let before = std::mem::replace(&mut sequence, self.stored.snapshot_sequence().await?);
             if before == sequence {
                 return Ok(());
             }
         }
     }
-
-    /// Zeroes all extents at once. An error does not end the wait, since librbd could still change the others.
-    async fn zero_all(&self, extents: impl Iterator<Item = (u64, u64)>, is_thick: bool) -> Result<(), Errno> {
-        let mut result = Ok(());
-        for write in Vec::from_iter(extents.map(|(offset, len)| self.image.zero(offset, len, is_thick))) {
-            result = result.and(async { write?.await }.await);
-        }
-        result
-    }
 }
 
-/// Returns the sorted offsets in the image of each object's last byte before `end`. An object that ends before its part has
+/// Returns for each object the offset in the image of its last block before `end`. An object that ends before its part has
 /// none.
-fn markers(layout: Layout, end: u64, objects: impl Iterator<Item = (Part, u64)>) -> Vec<u64> {
-    let mut markers = Vec::from_iter(objects.filter_map(|(part, size)| part.last_byte(layout, size, end)));
-    markers.sort_unstable();
-    markers
+fn markers(
+    layout: Layout,
+    block_size: u64,
+    end: u64,
+    objects: impl Iterator<Item = (Part, u64)>,
+) -> BTreeMap<u64, u64> {
+    let last_bytes =
+        objects.filter_map(|(part, size)| Some((part.object, part.last_byte(layout, size, end)?)));
+    last_bytes.map(|(object, byte)| (object, byte - byte % block_size)).collect()
 }
 
-/// Returns the extents between the sorted `markers`, as offset and length.
-fn gaps(offset: u64, end: u64, markers: &[u64]) -> impl Iterator<Item = (u64, u64)> {
-    let starts = [offset].into_iter().chain(markers.iter().map(|marker| marker + 1));
-    let extents = starts.zip(markers.iter().copied().chain([end]));
-    extents.filter(|(start, end)| start < end).map(|(start, end)| (start, end - start))
+/// Returns the extents that lie before the marker of their object, as offset and length.
+fn gaps(layout: Layout, mut offset: u64, end: u64, markers: &BTreeMap<u64, u64>) -> Vec<(u64, u64)> {
+    let mut gaps = Vec::<(u64, u64)>::new();
+    while offset < end {
+        let next_unit = (offset + 1).next_multiple_of(layout.contiguous());
+        let marker = parts(layout, offset, 1).find_map(|part| markers.get(&part.object));
+        let len = marker.map_or(0, |marker| next_unit.min(*marker).saturating_sub(offset));
+        match gaps.last_mut() {
+            Some((start, last_len)) if *start + *last_len == offset => *last_len += len,
+            _ => gaps.extend((len > 0).then_some((offset, len))),
+        }
+        offset = next_unit;
+    }
+    gaps
 }
 
 #[cfg(test)]
@@ -89,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn markers_are_the_last_stored_bytes_of_a_range_and_gaps_are_all_others() {
+    fn markers_are_the_last_stored_bytes_of_a_range_and_gaps_are_the_other_stored_bytes() {
         for (stripe_unit, stripe_count) in [(8, 1), (2, 1), (8, 3), (2, 3), (1, 2)] {
             let layout = Layout { object_size: 8, stripe_unit, stripe_count };
             for (offset, len, seed) in (0..30 * 40 * 10).map(|n| (n % 30, 1 + n / 30 % 40, n / 1200)) {
@@ -99,13 +116,14 @@ mod tests {
                 let is_last = |it: &&Part| {
                     !stored.iter().any(|other| other.object == it.object && other.offset > it.offset)
                 };
-                let expected = Vec::from_iter(stored.iter().filter(is_last).map(|it| it.offset));
+                let expected =
+                    BTreeMap::from_iter(stored.iter().filter(is_last).map(|it| (it.object, it.offset)));
 
                 let objects = parts(layout, offset, len).map(|part| (part, size_of(&part)));
-                assert_eq!(markers(layout, offset + len, objects), expected, "{layout:?} {offset}+{len}");
-                let others =
-                    gaps(offset, offset + len, &expected).flat_map(|(start, len)| start..start + len);
-                assert!(others.eq((offset..offset + len).filter(|byte| !expected.contains(byte))));
+                assert_eq!(markers(layout, 1, offset + len, objects), expected, "{layout:?} {offset}+{len}");
+                let gaps = gaps(layout, offset, offset + len, &expected);
+                let others = gaps.into_iter().flat_map(|(start, len)| start..start + len);
+                assert!(others.eq(stored.iter().filter(|it| !is_last(it)).map(|it| it.offset)));
             }
         }
     }

@@ -13,7 +13,9 @@ use lusd_ceph::{Errno, FinishedRead, Image, SubmitError};
 use lusd_completion::CompletionQueue;
 use lusd_sam::is_zero;
 use tokio::runtime::Handle;
+use tokio::task::JoinHandle;
 
+use crate::ceph::Osds;
 use crate::stored_image::StoredImage;
 
 /// Submits a read, which completes on `queue`. `guard` is dropped when librbd is done with the read. Call the function inside
@@ -26,8 +28,8 @@ pub(crate) fn submit(
     (offset, len): (u64, usize),
     guard: impl Send + 'static,
 ) -> Result<(), SubmitError> {
-    let (stored, runtime, stripe_unit) = (stored.clone(), Handle::current(), image.layout().stripe_unit);
-    let beside = stored.may_have_parent(image.header_changes()).then(|| runtime.spawn(stored.check_fence()));
+    let check = ReadCheck::begin(stored, image.header_changes(), offset, image.layout().stripe_unit);
+    let runtime = Handle::current();
     image.read_inspected(
         queue,
         token,
@@ -35,16 +37,44 @@ pub(crate) fn submit(
         buffer::with_capacity(len),
         move |read: FinishedRead| {
             drop(guard);
-            if let Some(fence) = beside {
-                runtime.spawn(async move { read.complete(fence.await.unwrap_or(Err(Errno::ECANCELED))) });
-            } else if may_have_hole(read.data(), offset, stripe_unit) {
-                let fence = stored.check_fence();
-                runtime.spawn(async move { read.complete(fence.await) });
-            } else {
-                read.complete(Ok(()));
+            match check.fence_for(read.data()) {
+                Some(fence) => drop(runtime.spawn(async move { read.complete(fence.await) })),
+                None => read.complete(Ok(())),
             }
         },
     )
+}
+
+/// Decides whether the data of one read needs a check of the fence.
+pub(crate) struct ReadCheck<O: Osds> {
+    stored: Arc<StoredImage<O>>,
+    /// The check that runs beside a read of a clone.
+    beside: Option<JoinHandle<Result<(), Errno>>>,
+    offset: u64,
+    stripe_unit: u64,
+}
+
+impl<O: Osds> ReadCheck<O> {
+    /// Call this function inside a tokio runtime, before librbd gets the read.
+    pub(crate) fn begin(
+        stored: &Arc<StoredImage<O>>,
+        header_changes: u64,
+        offset: u64,
+        stripe_unit: u64,
+    ) -> Self {
+        let beside = stored.may_have_parent(header_changes).then(|| tokio::spawn(stored.check_fence()));
+        Self { stored: stored.clone(), beside, offset, stripe_unit }
+    }
+
+    /// Returns the check that must succeed before the host gets `data`, if there is one.
+    pub(crate) fn fence_for(self, data: &[u8]) -> Option<impl Future<Output = Result<(), Errno>> + use<O>> {
+        (self.beside.is_some() || may_have_hole(data, self.offset, self.stripe_unit)).then_some(async move {
+            match self.beside {
+                Some(fence) => fence.await.unwrap_or(Err(Errno::ECANCELED)),
+                None => self.stored.check_fence().await,
+            }
+        })
+    }
 }
 
 /// Returns true if `data`, which was read at `offset`, has only zeroes in one of its stripe units.

@@ -20,6 +20,7 @@ class Place(enum.Enum):
     CEPHADM = "typed by qa/checks/cephadm"
     RPM = "typed on a clean system by qa/checks/rpm"
     DASHBOARD = "typed by qa/checks/api"
+    FULL_CLUSTER = "typed in a full cluster by qa/checks/full-pool"
     HOST = "typed on a Linux host by QA_FULL=1 qa/checks/manual"
     SOURCE = "typed by QA_FULL=1 qa/checks/from-source"
     REWORDED = "run in other words"
@@ -153,6 +154,8 @@ def place_of(command: Command) -> Place:
     """Where it is tested."""
     if {command.page, f"{command.page}#{command.heading}"} & UNTRIED_PARTS.keys() or command.text.startswith(tuple(UNTRIED)):
         return Place.UNTRIED
+    if command.heading == "Recover from a full pool":
+        return Place.FULL_CLUSTER
     if command.text.startswith(tuple(REWORDED)):
         return Place.REWORDED
     for place, starts in TYPED.items():

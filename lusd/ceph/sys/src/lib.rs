@@ -38,6 +38,10 @@ pub const LIBRADOS_CREATE_IDEMPOTENT: c_int = 0;
 pub const LIBRADOS_CREATE_EXCLUSIVE: c_int = 1;
 /// `cmpxattr` and `omap_cmp`: the whole operation fails with ECANCELED unless the values are equal.
 pub const LIBRADOS_CMPXATTR_OP_EQ: c_int = 1;
+/// Orders a read with the writes to its object.
+pub const LIBRADOS_OPERATION_ORDER_READS_WRITES: c_int = 4;
+/// Sends an operation although its pool is full.
+pub const LIBRADOS_OPERATION_FULL_TRY: c_int = 64;
 
 // Defined in watchers.cc, because only the C++ API of librados can list watchers.
 unsafe extern "C" {
@@ -58,6 +62,8 @@ unsafe extern "C" {
         pc: *mut rados_completion_t,
     ) -> c_int;
     pub fn rados_aio_get_version(c: rados_completion_t) -> u64;
+    pub fn rados_aio_cancel(io: rados_ioctx_t, completion: rados_completion_t) -> c_int;
+    pub fn rados_unset_pool_full_try(io: rados_ioctx_t);
     pub fn rados_set_pool_full_try(io: rados_ioctx_t);
     pub fn rados_aio_notify(
         io: rados_ioctx_t,
@@ -291,6 +297,7 @@ unsafe extern "C" {
         c: *mut rbd_completion_t,
     ) -> c_int;
     pub fn rbd_aio_discard(image: rbd_image_t, off: u64, len: u64, c: rbd_completion_t) -> c_int;
+    pub fn rbd_flush(image: rbd_image_t) -> c_int;
     pub fn rbd_aio_flush(image: rbd_image_t, c: rbd_completion_t) -> c_int;
     pub fn rbd_aio_get_return_value(c: rbd_completion_t) -> ssize_t;
     pub fn rbd_aio_read(

@@ -14,8 +14,10 @@ use lusd_ceph::{
     BlocklistEntry, Chain, Cluster, ClusterOptions, Errno, Error, Features, Image, ImageOptions,
     ImageUpdates, Locker, MirrorState, Pool, ReadOp,
 };
+use lusd_common::health::HealthChecks;
 use lusd_rbd::RbdBackend;
 use lusd_rbd::native::NativeClient;
+use lusd_rbd::space::{ImageSpace, PoolSpaces};
 use lusd_scsi::Operation;
 use parking_lot::Mutex;
 
@@ -38,6 +40,8 @@ pub struct Ceph {
     pub options: ClusterOptions,
     /// The daemon's native reads.
     pub native: Arc<lusd_native::Service>,
+    /// The daemon's health checks, which report full pools.
+    pub health_checks: Arc<HealthChecks>,
 }
 
 impl Rados for Ceph {
@@ -45,7 +49,7 @@ impl Rados for Ceph {
         Box::pin(async {
             let cluster = Cluster::connect(self.options.clone()).await?;
             let native = NativeClient::new(self.native.clone(), &cluster);
-            Ok(wrap(cluster, Some(native))?)
+            Ok(wrap(cluster, Some(native), PoolSpaces::new(self.health_checks.clone()))?)
         })
     }
 }
@@ -66,6 +70,7 @@ struct CephClient {
     addr: ClientAddr,
     osdmap: SingleFlight<()>,
     pool_options: Arc<PoolOptions>,
+    spaces: PoolSpaces,
     native: Option<NativeClient>,
 }
 
@@ -74,16 +79,21 @@ struct CephClient {
 /// # Errors
 /// Fails if the client's address is not valid for the map.
 pub fn client(cluster: Cluster) -> Result<DataClient, lus_map::InvalidName> {
-    wrap(cluster, None)
+    wrap(cluster, None, PoolSpaces::default())
 }
 
-fn wrap(cluster: Cluster, native: Option<NativeClient>) -> Result<DataClient, lus_map::InvalidName> {
+fn wrap(
+    cluster: Cluster,
+    native: Option<NativeClient>,
+    spaces: PoolSpaces,
+) -> Result<DataClient, lus_map::InvalidName> {
     let addr = cluster.address().to_string().parse()?;
     Ok(Arc::new(CephClient {
         cluster,
         addr,
         osdmap: SingleFlight::default(),
         pool_options: Arc::default(),
+        spaces,
         native,
     }))
 }
@@ -197,7 +207,11 @@ impl RadosClient for CephClient {
                             .ok_or(error);
                     }
                 };
-            let (features, mirror) = tokio::join!(image.features(), image.mirror_state());
+            let (features, mirror, space) = tokio::join!(
+                image.features(),
+                image.mirror_state(),
+                self.spaces.of_image(spec.to_string(), &pool, &chain.header)
+            );
             let features = features?;
             let object_map =
                 features.contains(Features::OBJECT_MAP).then(|| format!("rbd_object_map.{}", image.id()));
@@ -214,6 +228,8 @@ impl RadosClient for CephClient {
                     object_map,
                     client,
                     chain: Arc::new(chain),
+                    space: space?,
+                    block_size: lu.block_size.bytes().into(),
                     native: self.native.clone(),
                 }),
                 facts,
@@ -244,6 +260,8 @@ struct CephImage {
     client: u64,
     /// The image's header and its chain of parents, as read just before the image was opened.
     chain: Arc<Chain>,
+    space: Arc<ImageSpace>,
+    block_size: u64,
     native: Option<NativeClient>,
 }
 
@@ -255,6 +273,7 @@ impl OpenImage for CephImage {
             object_map: self.object_map.clone(),
             image_id: self.image.id().to_owned(),
             chain: self.chain.clone(),
+            space: self.space.clone(),
         })
     }
 
@@ -276,7 +295,7 @@ impl OpenImage for CephImage {
     }
 
     fn lock_acquire(&self) -> Boxed<'_, Result<(), Error>> {
-        Box::pin(self.image.lock_acquire())
+        Box::pin(self.space.lock_acquire(&self.image, &self.pool))
     }
 
     fn is_lock_owner(&self) -> Boxed<'static, Result<bool, Error>> {
@@ -301,16 +320,27 @@ impl OpenImage for CephImage {
     }
 
     fn updates(&self) -> Box<dyn Updates> {
-        Box::new(self.image.watch_update())
+        Box::new(CephUpdates { updates: self.image.watch_update(), space: self.space.clone() })
     }
 
     fn backend(&self) -> Box<dyn Backend> {
-        Box::new(RbdBackend::new(self.image.clone(), self.pool.clone(), self.native.clone()))
+        Box::new(RbdBackend::new(
+            self.image.clone(),
+            self.pool.clone(),
+            self.space.clone(),
+            self.block_size,
+            self.native.clone(),
+        ))
     }
 
     fn snapshots(&self, control: &dyn RadosClient) -> Option<Box<dyn ImageSnapshots>> {
         let control = control.cluster().unwrap_or(self.pool.cluster()).clone();
-        Some(Box::new(CephSnapshots { image: self.image.clone(), pool: self.pool.clone(), control }))
+        Some(Box::new(CephSnapshots {
+            image: self.image.clone(),
+            pool: self.pool.clone(),
+            space: self.space.clone(),
+            control,
+        }))
     }
 }
 
@@ -318,11 +348,13 @@ struct CephSnapshots {
     control: Cluster,
     image: Image,
     pool: Pool,
+    space: Arc<ImageSpace>,
 }
 
 impl ImageSnapshots for CephSnapshots {
     fn create<'a>(&'a self, name: &'a str) -> Boxed<'a, Result<(), Error>> {
         Box::pin(async move {
+            self.space.require_room_for_snapshot()?;
             self.pool.rewind_access_time(self.image.id()).await?;
             self.image.create_snapshot(name).await
         })
@@ -377,9 +409,20 @@ impl ImageSnapshots for CephSnapshots {
     }
 }
 
-impl Updates for ImageUpdates {
+struct CephUpdates {
+    updates: ImageUpdates,
+    space: Arc<ImageSpace>,
+}
+
+impl Updates for CephUpdates {
     fn next(&mut self) -> Boxed<'_, Option<u64>> {
-        Box::pin(ImageUpdates::next(self))
+        Box::pin(async {
+            tokio::select! {
+                size = self.updates.next() => size,
+                // An update starts an inspection, which then asks for the reopen.
+                () = self.space.until_reopen_needed() => Some(self.updates.size()),
+            }
+        })
     }
 }
 
@@ -389,6 +432,7 @@ struct CephHeader {
     object_map: Option<String>,
     image_id: String,
     chain: Arc<Chain>,
+    space: Arc<ImageSpace>,
 }
 
 impl Header for CephHeader {
@@ -425,16 +469,21 @@ impl Header for CephHeader {
     }
 
     fn inspect(&self, header_changed: bool) -> Option<Boxed<'static, Result<Inspection, Error>>> {
-        if !header_changed && self.chain.ancestors.is_empty() && self.chain.pools.len() == 1 {
+        let (space, needs_reopen) = (self.space.clone(), self.space.needs_reopen());
+        if !header_changed && !needs_reopen && self.chain.ancestors.is_empty() && self.chain.pools.len() == 1
+        {
             return None;
         }
         let (pool, image_id, opened) = (self.pool.clone(), self.image_id.clone(), self.chain.clone());
         Some(Box::pin(async move {
             let now = pool.image_chain(&image_id, &[]).await?;
+            space.note_header(&now.header);
             let has_parent = !now.ancestors.is_empty();
             Ok(Inspection {
                 // A flatten of this image itself needs no reopen, because librbd notices that on its own.
-                is_stale: now.missing.is_some() || (has_parent && now.ancestors != opened.ancestors),
+                is_stale: needs_reopen
+                    || now.missing.is_some()
+                    || (has_parent && now.ancestors != opened.ancestors),
                 has_parent,
                 unsafe_option: ImageOptions::default().with_overrides(&now.header).check().err(),
             })

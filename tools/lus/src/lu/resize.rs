@@ -55,6 +55,10 @@ async fn resize_rbd(session: &Session, lu: &Lu, size: Size, really: bool) -> Res
             format!("{name} was resized concurrently; repeat the command"),
         ));
     }
+    if size > is {
+        // In a full pool, librbd would grow the image and mark its object map as invalid.
+        disk.pool.require_room().await?;
+    }
     let resized = disk.with(OpenMode::ReadWrite, async |image| {
         Ok(image.resize_with(size.0, shrinks, progress("Resizing image")).await)
     });

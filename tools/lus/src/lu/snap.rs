@@ -179,6 +179,10 @@ impl Disk {
     pub(super) async fn create(&self, session: &Session, name: &str) -> Result<Reply> {
         session.claimed()?;
         self.check_not_grown_in_migration().await?;
+        // In a full pool, librbd would take the snapshot and mark its object map as invalid.
+        if let Err(full) = self.pool.require_room().await {
+            self.snapshot(name).await.or(Err(full))?;
+        }
         let spec = &self.spec;
         let made =
             self.with(OpenMode::ReadWrite, async |image| Ok(image.create_snapshot(name).await)).await?;

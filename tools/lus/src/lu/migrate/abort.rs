@@ -381,7 +381,9 @@ impl ChangedRanges {
         let (total, mut report) =
             (self.sets.iter().flat_map(chunks).count() as u64, progress("Copying back"));
         let (mut ranges, mut copies, mut done) = (self.sets.iter().flat_map(chunks), JoinSet::new(), 0);
+        let space = to.require_room().await?;
         loop {
+            space.require_room()?;
             for (offset, len) in ranges.by_ref().take(COPIES - copies.len()) {
                 let (from, to, len) = (from.clone(), to.clone(), len as usize);
                 copies.spawn(async move {

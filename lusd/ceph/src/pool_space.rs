@@ -1,0 +1,267 @@
+//! Follows whether a pool is full.
+//!
+//! Every [`Pool`] has FULL_TRY, with which an OSD refuses only the writes that create an object or raise its size. Writes
+//! into holes and over snapshots pass until the OSD crashes. Code that writes an image's data therefore asks a
+//! [`PoolSpace`] first.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use tokio::sync::{Notify, watch};
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+
+use crate::full_probe::FullProbe;
+use crate::{Error, Pool, Result};
+
+/// The interval between probes while the pool is written to, or is full.
+const BUSY_INTERVAL: Duration = Duration::from_millis(100);
+/// The additional delay before a probe of an idle pool. A write ends it.
+const IDLE_DELAY: Duration = Duration::from_millis(900);
+/// A probe without a result after this time no longer delays the next one, nor the opening of an image.
+const SLOW_PROBE: Duration = Duration::from_millis(500);
+/// The most probes in flight. Those for hung placement groups stay, because an OSD would keep cancelled ones too.
+const PROBES_MAX: usize = 4;
+
+/// The results of the probes so far.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct Results {
+    count: u64,
+    /// The number of the last result that was "full", counted from 1.
+    last_full: u64,
+}
+
+#[derive(Default)]
+struct State {
+    is_full: AtomicBool,
+    /// Whether a writer has asked since the last probe.
+    is_asked: AtomicBool,
+    asked: Notify,
+    results: watch::Sender<Results>,
+    /// Changes only with `is_full`, so that waiters for a full pool do not wake for each probe.
+    transitions: watch::Sender<()>,
+}
+
+/// Probes one pool until it is dropped.
+pub struct PoolSpace {
+    pool: String,
+    state: Arc<State>,
+    begun: Instant,
+    prober: AbortHandle,
+}
+
+/// A point in the sequence of a pool's probes.
+#[derive(Clone, Copy, Debug)]
+pub struct ProbeMark(u64);
+
+impl PoolSpace {
+    /// Starts probing `pool`. `on_result` is told after each probe whether the pool is full.
+    ///
+    /// # Errors
+    /// ENOENT if the pool is gone.
+    pub async fn watch(pool: &Pool, on_result: impl FnMut(bool) + Send + 'static) -> Result<Self> {
+        let probe = FullProbe::new(pool).await?;
+        let probe = move |number| {
+            let probe = probe.clone();
+            async move { probe.is_full(number).await.ok() }
+        };
+        Ok(Self::with_probe(pool.name(), probe, on_result))
+    }
+
+    fn with_probe<F: Future<Output = Option<bool>> + Send + 'static>(
+        pool: &str,
+        probe: impl Fn(u64) -> F + Send + 'static,
+        on_result: impl FnMut(bool) + Send + 'static,
+    ) -> Self {
+        let state = Arc::<State>::default();
+        let prober = tokio::spawn(run(state.clone(), probe, on_result)).abort_handle();
+        Self { pool: pool.to_owned(), state, begun: Instant::now(), prober }
+    }
+
+    /// Waits for the first result, unless the pool is slow.
+    pub async fn settle(&self) {
+        let mut results = self.state.results.subscribe();
+        let _ = timeout_at(self.begun + SLOW_PROBE, results.wait_for(|it| it.count > 0)).await;
+    }
+
+    /// Returns the last result, and keeps the probes frequent.
+    #[inline]
+    pub fn is_full(&self) -> bool {
+        let State { is_full, is_asked, asked, .. } = &*self.state;
+        if !is_asked.load(Relaxed) && !is_asked.swap(true, Relaxed) {
+            asked.notify_one();
+        }
+        is_full.load(Relaxed)
+    }
+
+    /// Like [`Self::is_full`], for a command.
+    ///
+    /// # Errors
+    /// ENOSPC.
+    pub fn require_room(&self) -> Result<()> {
+        match self.is_full() {
+            true => Err(Error::PoolFull(self.pool.clone())),
+            false => Ok(()),
+        }
+    }
+
+    /// Marks the last result, for [`Self::until_full_since`].
+    pub fn mark(&self) -> ProbeMark {
+        ProbeMark(self.state.results.borrow().count.max(1))
+    }
+
+    /// Waits until the marked result, or a later one, is "full".
+    pub async fn until_full_since(&self, mark: ProbeMark) {
+        let mut transitions = self.state.transitions.subscribe();
+        while self.state.results.borrow().last_full < mark.0 {
+            // The wait cannot fail, because `self` holds the sender.
+            let _ = transitions.changed().await;
+        }
+    }
+
+    /// Waits until a probe that began after this call has found room.
+    pub async fn until_room(&self) {
+        let mut results = self.state.results.subscribe();
+        let in_flight = results.borrow().count + 1;
+        let _ = results.wait_for(|it| !self.is_full() && it.count > in_flight).await;
+    }
+}
+
+impl Drop for PoolSpace {
+    fn drop(&mut self) {
+        self.prober.abort();
+    }
+}
+
+impl Pool {
+    /// Starts probing this pool for a command that writes to it.
+    ///
+    /// # Errors
+    /// ENOSPC if the pool is full already.
+    pub async fn require_room(&self) -> Result<PoolSpace> {
+        let space = PoolSpace::watch(self, |_| ()).await?;
+        space.settle().await;
+        space.require_room().map(|()| space)
+    }
+}
+
+/// Probes one object after the other, and so in time each OSD. It stays with an object that is held back, since only
+/// that OSD may be full, and with one that answers while others hang.
+async fn run<F: Future<Output = Option<bool>> + Send + 'static>(
+    state: Arc<State>,
+    probe: impl Fn(u64) -> F,
+    mut on_result: impl FnMut(bool),
+) {
+    let (mut probes, mut in_flight, mut object, mut next_object) = (JoinSet::new(), HashSet::new(), 0, 1);
+    loop {
+        if in_flight.len() < PROBES_MAX {
+            if in_flight.contains(&object) || (in_flight.is_empty() && !state.is_full.load(Relaxed)) {
+                (object, next_object) = (next_object, next_object + 1);
+            }
+            in_flight.insert(object);
+            let result = probe(object);
+            probes.spawn(async move { (object, result.await) });
+        }
+        let Ok(Some(first)) = timeout(SLOW_PROBE, probes.join_next()).await else { continue };
+        let mut last = None;
+        for (probed, result) in
+            [first].into_iter().chain(std::iter::from_fn(|| probes.try_join_next())).flatten()
+        {
+            in_flight.remove(&probed);
+            (object, last) = (probed, result.or(last));
+        }
+        if let Some(is_full) = last {
+            state.publish(is_full);
+            on_result(is_full);
+        }
+        state.is_asked.store(false, Relaxed);
+        sleep(BUSY_INTERVAL).await;
+        if !state.is_full.load(Relaxed) {
+            let _ = timeout(IDLE_DELAY, state.asked.notified()).await;
+        }
+    }
+}
+
+impl State {
+    fn publish(&self, is_full: bool) {
+        let was_full = self.is_full.swap(is_full, Relaxed);
+        self.results.send_modify(|results| {
+            results.count += 1;
+            if is_full {
+                results.last_full = results.count;
+            }
+        });
+        if was_full != is_full {
+            self.transitions.send_replace(());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::AtomicU64;
+
+    use super::*;
+
+    /// Probes a pool whose state `answer` gives by object and by second. `None` hangs. Also counts the probes.
+    fn pool(answer: fn(u64, u64) -> Option<bool>) -> (PoolSpace, Arc<AtomicU64>) {
+        let (start, probes) = (Instant::now(), Arc::<AtomicU64>::default());
+        let counter = probes.clone();
+        let probe = move |object| {
+            counter.fetch_add(1, Relaxed);
+            async move {
+                match answer(object, start.elapsed().as_secs()) {
+                    None => std::future::pending().await,
+                    result => result,
+                }
+            }
+        };
+        (PoolSpace::with_probe("rbd", probe, |_| ()), probes)
+    }
+
+    /// Returns the hundredths of a second in which a busy writer is refused.
+    async fn refusals(space: &PoolSpace, seconds: u64) -> Vec<u64> {
+        let mut refused = Vec::new();
+        for tick in 0..seconds * 100 {
+            refused.extend(space.is_full().then_some(tick));
+            sleep(Duration::from_millis(10)).await;
+        }
+        refused
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn writer_follows_the_pool_within_one_interval_although_some_placement_groups_hang() {
+        let (space, _) = pool(|object, second| (object % 8 < 6).then_some((20..22).contains(&second)));
+        let refused = refusals(&space, 30).await;
+        assert!((2000..=2011).contains(&refused[0]) && (189..=211).contains(&refused.len()), "{refused:?}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn one_full_osd_is_found_and_then_refuses_without_a_gap() {
+        let (space, _) = pool(|object, _| Some(object % 20 == 0));
+        let refused = refusals(&space, 10).await;
+        assert_eq!(refused, Vec::from_iter(refused[0]..1000));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn hung_pool_gets_few_probes_and_is_not_called_full() {
+        let (space, probes) = pool(|_, _| None);
+        space.settle().await;
+        assert!(refusals(&space, 60).await.is_empty());
+        assert_eq!(probes.load(Relaxed), PROBES_MAX as u64);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn idle_pool_gets_a_probe_a_second_and_its_full_period_is_remembered() {
+        let (space, probes) = pool(|_, second| Some(second == 60));
+        let before = space.mark();
+        assert!(timeout(Duration::from_millis(59_500), space.until_full_since(before)).await.is_err());
+        assert_eq!(probes.load(Relaxed), 60);
+        sleep(Duration::from_secs(10)).await;
+        assert!(timeout(SLOW_PROBE, space.until_full_since(before)).await.is_ok());
+        assert!(timeout(SLOW_PROBE, space.until_full_since(space.mark())).await.is_err());
+    }
+}

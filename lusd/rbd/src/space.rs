@@ -1,0 +1,215 @@
+//! Decides whether an image may take more space, and when its journal needs a new start.
+//!
+//! An entry of librbd's journal inherits the error of the entry before it (`journal::FutureImpl`). After one refused
+//! entry, every change fails until the image is reopened. Requests of other clients, such as the removal of a snapshot,
+//! add entries that this daemon does not see. So each full period ends with a reopen of the images with journaling.
+
+use std::collections::HashMap;
+use std::pin::pin;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use lus_map::{Code, HealthSubject};
+use lusd_ceph::{Errno, Features, Image, ImageHeader, Pool, PoolSpace, ProbeMark, Result};
+use lusd_common::health::HealthChecks;
+use tokio::sync::{Mutex, Notify};
+use tracing::{info, warn};
+
+/// How long the health check of a full pool outlasts its last probe, as when the pool's last disk has moved away.
+const HEALTH_EXPIRY: Duration = Duration::from_secs(10);
+/// A replay of the journal is reported at this interval while a pool is full.
+const REPLAY_REPORT: Duration = Duration::from_secs(3);
+
+/// Returns true for the errors of a pool that is full or at its quota.
+pub(crate) fn is_no_space(errno: Errno) -> bool {
+    matches!(errno, Errno::ENOSPC | Errno::EDQUOT)
+}
+
+/// The probed pools of one RADOS client, by ID. A pool is probed while an image in it is open.
+#[derive(Default)]
+pub struct PoolSpaces {
+    pools: Mutex<HashMap<i64, Weak<PoolSpace>>>,
+    health_checks: Arc<HealthChecks>,
+}
+
+impl PoolSpaces {
+    /// Creates a table that reports full pools to `health_checks`.
+    pub fn new(health_checks: Arc<HealthChecks>) -> Self {
+        Self { pools: Mutex::default(), health_checks }
+    }
+
+    /// Follows the pools of the image with this header, which is in `pool`.
+    ///
+    /// # Errors
+    /// ENOENT if a pool is gone.
+    pub async fn of_image(&self, name: String, pool: &Pool, header: &ImageHeader) -> Result<Arc<ImageSpace>> {
+        let header_pool = self.of_pool(pool).await?;
+        let data_pool = match header.data_pool_id {
+            Some(id) => self.of_pool(&pool.cluster().pool_by_id(id, Some(pool.namespace())).await?).await?,
+            None => header_pool.clone(),
+        };
+        tokio::join!(header_pool.settle(), data_pool.settle());
+        Ok(Arc::new(ImageSpace {
+            name,
+            health_checks: self.health_checks.clone(),
+            opened: header_pool.mark(),
+            header_pool,
+            data_pool,
+            is_journaled: AtomicBool::new(header.features.contains(Features::JOURNALING)),
+            is_journal_stopped: AtomicBool::new(false),
+            journal_stopped: Notify::new(),
+            needs_reopen: AtomicBool::new(false),
+        }))
+    }
+
+    async fn of_pool(&self, pool: &Pool) -> Result<Arc<PoolSpace>> {
+        if let Some(space) = self.pools.lock().await.get(&pool.id()).and_then(Weak::upgrade) {
+            return Ok(space);
+        }
+        let new = Arc::new(PoolSpace::watch(pool, self.reporter(pool.name().to_owned())).await?);
+        let mut pools = self.pools.lock().await;
+        pools.retain(|_, space| space.strong_count() > 0);
+        Ok(pools.entry(pool.id()).or_insert_with(|| Arc::downgrade(&new)).upgrade().unwrap_or(new))
+    }
+
+    fn reporter(&self, pool: String) -> impl FnMut(bool) + Send + use<> {
+        let (health_checks, mut was_full) = (self.health_checks.clone(), false);
+        let about = HealthSubject::Named(format!("pool '{pool}'"));
+        let text = format!(
+            "pool '{pool}' is full, so writes to its disks fail; for the OSD or the quota, see: ceph health detail"
+        );
+        move |is_full| {
+            if is_full && health_checks.raise_for(HEALTH_EXPIRY, Code::PoolFull, about.clone(), &text) {
+                warn!(pool, "pool is full; refusing writes");
+            } else if !is_full && was_full && health_checks.clear(Code::PoolFull, &about) {
+                info!(pool, "pool has room again; accepting writes");
+            }
+            was_full = is_full;
+        }
+    }
+}
+
+/// The changes that an image accepts at present.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Room {
+    /// All changes.
+    Available,
+    /// Only deallocations that take no space.
+    DataPoolFull,
+    /// No change, since each one adds an entry to the journal. So does a flush.
+    JournalStopped,
+}
+
+/// The pools of one open image.
+pub struct ImageSpace {
+    name: String,
+    health_checks: Arc<HealthChecks>,
+    /// The pool of the header, the object map and the journal.
+    header_pool: Arc<PoolSpace>,
+    data_pool: Arc<PoolSpace>,
+    /// The probe of the header's pool at which the image was opened.
+    opened: ProbeMark,
+    is_journaled: AtomicBool,
+    /// True once the journal may have failed. It stays true.
+    is_journal_stopped: AtomicBool,
+    journal_stopped: Notify,
+    needs_reopen: AtomicBool,
+}
+
+impl ImageSpace {
+    /// Acquires the image's exclusive lock. With journaling, librbd then repeats the last owner's incomplete writes until
+    /// the pool accepts them. `pool` holds the header.
+    ///
+    /// # Errors
+    /// As [`Image::lock_acquire`].
+    pub async fn lock_acquire(&self, image: &Image, pool: &Pool) -> Result<()> {
+        let mut acquire = pin!(image.lock_acquire());
+        while tokio::time::timeout(REPLAY_REPORT, &mut acquire).await.ok().transpose()?.is_none() {
+            if self.is_journaled() && self.room() != Room::Available {
+                let name = &self.name;
+                let text = format!(
+                    "the journal of {name} has writes that need space, so the disk is not served until its pool has room"
+                );
+                self.health_checks.raise_for(
+                    HEALTH_EXPIRY,
+                    Code::PoolFull,
+                    HealthSubject::Named(name.clone()),
+                    text,
+                );
+            }
+        }
+        if self.is_journaled() && self.room() != Room::JournalStopped {
+            // Any error but a lack of space shows again in the hosts' I/O.
+            self.note_result(image.renew_journal_positions(pool).await.map_err(|error| error.errno()));
+        }
+        Ok(())
+    }
+
+    #[inline]
+    pub(crate) fn room(&self) -> Room {
+        if self.is_journal_stopped.load(Relaxed) || (self.is_journaled() && self.header_pool.is_full()) {
+            Room::JournalStopped
+        } else if self.data_pool.is_full() {
+            Room::DataPoolFull
+        } else {
+            Room::Available
+        }
+    }
+
+    #[inline]
+    pub(crate) fn is_journaled(&self) -> bool {
+        self.is_journaled.load(Relaxed)
+    }
+
+    /// Records the result of a request to librbd. A change that the journal has and the data pool has refused stops the
+    /// journal too: librbd trims nothing behind it until it is replayed.
+    pub(crate) fn note_result(&self, result: std::result::Result<(), Errno>) {
+        if result.is_err_and(is_no_space) && self.is_journaled() {
+            self.is_journal_stopped.store(true, Relaxed);
+            self.journal_stopped.notify_one();
+        }
+    }
+
+    /// Records the image's current header. Journaling can be enabled while the image is open.
+    pub fn note_header(&self, header: &ImageHeader) {
+        if header.features.contains(Features::JOURNALING) && !self.is_journaled.swap(true, Relaxed) {
+            self.journal_stopped.notify_one();
+        }
+    }
+
+    /// Checks that there is room for a snapshot's object map. librbd would take the snapshot and mark its map as invalid.
+    ///
+    /// # Errors
+    /// ENOSPC.
+    pub fn require_room_for_snapshot(&self) -> Result<()> {
+        self.header_pool.require_room()
+    }
+
+    /// Whether [`Self::until_reopen_needed`] has completed.
+    pub fn needs_reopen(&self) -> bool {
+        self.needs_reopen.load(Relaxed)
+    }
+
+    /// Waits until the journal has stopped and the pools have room again. Completes only once. Cancel-safe.
+    pub async fn until_reopen_needed(&self) {
+        if self.needs_reopen() {
+            return std::future::pending().await;
+        }
+        while !self.is_journal_stopped.load(Relaxed) {
+            tokio::select! {
+                () = self.journal_stopped.notified() => {}
+                () = self.header_pool.until_full_since(self.opened), if self.is_journaled() => {
+                    self.is_journal_stopped.store(true, Relaxed);
+                }
+            }
+        }
+        loop {
+            tokio::join!(self.header_pool.until_room(), self.data_pool.until_room());
+            if !self.header_pool.is_full() && !self.data_pool.is_full() {
+                return self.needs_reopen.store(true, Relaxed);
+            }
+        }
+    }
+}
