@@ -116,6 +116,7 @@ impl Image {
     /// # Errors
     /// ECANCELED for such a restart; EINVAL for an image without a parent; EROFS if the lock owner rejects the request.
     pub async fn flatten(&self, mut progress: impl FnMut(u64, u64) + Send + 'static) -> Result<()> {
+        self.require_room_in_journal().await?;
         self.call("rbd_flatten_with_progress", move |inner| {
             let mut last = None;
             let mut report = |offset, total| {

@@ -402,13 +402,16 @@ impl Image {
         Some(self.inner.data_pool_id).filter(|id| *id >= 0)
     }
 
+    pub(crate) fn header_pool(&self) -> Result<&Pool> {
+        self.inner.pool.as_ref().ok_or(Error::InvalidArgument { what: "an image without a pool" })
+    }
+
     /// Calls [`Pool::require_room`] for the data pool.
     ///
     /// # Errors
     /// ENOSPC; ENOENT if the pool is gone.
     pub async fn require_room(&self) -> Result<crate::PoolSpace> {
-        let pool =
-            self.inner.pool.as_ref().ok_or(Error::InvalidArgument { what: "an image without a pool" })?;
+        let pool = self.header_pool()?;
         pool.cluster().pool_by_id(self.inner.data_pool_id, Some(pool.namespace())).await?.require_room().await
     }
 
@@ -526,6 +529,7 @@ impl Image {
         allow_shrink: bool,
         progress: impl FnMut(u64, u64) + Send + 'static,
     ) -> Result<()> {
+        self.require_room_in_journal().await?;
         self.call("rbd_resize2", move |inner| {
             let mut progress = progress;
             let (callback, arg) = crate::admin::on_progress(&mut progress);

@@ -283,16 +283,44 @@ impl Image {
     ) -> Result<impl Future<Output = Result<(), Errno>> + Send + use<>, Errno> {
         self.check_long_range(offset, len).map_err(|error| error.errno)?;
         let flags = if thick { sys::RBD_WRITE_ZEROES_FLAG_THICK_PROVISION } else { 0 };
+        // SAFETY: live handle, a range inside the image.
+        self.submit_awaited(&|image, completion| unsafe {
+            sys::rbd_aio_write_zeroes(image, offset, len as usize, completion, flags, 0)
+        })
+    }
+
+    /// Copies the object at `offset` up from the parent if it is missing, in one request that changes no data. librbd does
+    /// that before a compare-and-write, which here replaces one byte with itself or fails.
+    ///
+    /// # Errors
+    /// As [`SubmitError::errno`].
+    pub fn copy_up(
+        &self,
+        offset: u64,
+    ) -> Result<impl Future<Output = Result<(), Errno>> + Send + use<>, Errno> {
+        self.check_range(offset, 1)?;
+        let byte = c"\x01".as_ptr();
+        // SAFETY: live handle, a static buffer, and an offset inside the image. The pointer for a mismatch may be null.
+        let compared = self.submit_awaited(&|image, completion| unsafe {
+            sys::rbd_aio_compare_and_write(image, offset, 1, byte, byte, completion, std::ptr::null_mut(), 0)
+                as i32
+        })?;
+        Ok(async { compared.await.or_else(|errno| if errno == Errno::EILSEQ { Ok(()) } else { Err(errno) }) })
+    }
+
+    fn submit_awaited(
+        &self,
+        call: &dyn Fn(sys::rbd_image_t, sys::rbd_completion_t) -> i32,
+    ) -> Result<impl Future<Output = Result<(), Errno>> + Send + use<>, Errno> {
         let (sender, receiver) = oneshot::channel();
         let awaited = Box::into_raw(Box::new(Awaited { sender, image: self.clone() }));
         let mut completion: sys::rbd_completion_t = std::ptr::null_mut();
-        // SAFETY: the callback runs once and takes ownership of `awaited`, unless librbd rejects the operation. The handle
-        // is live, and the range is inside the image.
+        // SAFETY: the callback runs once and takes ownership of `awaited`, unless librbd rejects the operation.
         unsafe {
             let mut rc =
                 sys::rbd_aio_create_completion(awaited.cast(), Some(complete_awaited), &mut completion);
             if rc == 0 {
-                rc = sys::rbd_aio_write_zeroes(self.inner.raw(), offset, len as usize, completion, flags, 0);
+                rc = call(self.inner.raw(), completion);
                 if rc != 0 {
                     sys::rbd_aio_release(completion);
                 }
@@ -428,7 +456,7 @@ extern "C" fn complete_inspected<F: FnOnce(FinishedRead)>(
     }
 }
 
-/// Completion callback of [`Image::zero`].
+/// Completion callback of [`Image::zero`] and [`Image::copy_up`].
 extern "C" fn complete_awaited(completion: sys::rbd_completion_t, arg: *mut c_void) {
     // SAFETY: `completion` is live during its callback, and is released exactly once, here. `arg` is the box that was
     // leaked for it.

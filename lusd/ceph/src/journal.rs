@@ -1,4 +1,4 @@
-//! Keeps the journal of an image replayable after a full pool has refused one of its entries.
+//! Keeps the journal of an image complete and replayable although a full pool refuses its entries.
 //!
 //! librbd stores such an entry as the commit position of its journal object (`Journal::handle_io_event_safe`). A later
 //! replay does not find it, skips that object's newer entries too, and restarts forever because they are missing
@@ -7,7 +7,7 @@
 use lusd_ceph_sys as sys;
 
 use crate::error::check;
-use crate::{Error, Image, Pool, ReadOp, Result};
+use crate::{Error, Features, Image, MirrorState, Pool, ReadOp, Result};
 
 /// The omap key of a journal's header with the number of objects over which its entries rotate.
 const SPLAY_WIDTH: &str = "splay_width";
@@ -15,6 +15,17 @@ const SPLAY_WIDTH: &str = "splay_width";
 const METADATA_KEY: &str = "lus_journal";
 
 impl Image {
+    /// Checks that a mirrored journal has room for a maintenance operation. librbd ignores a refused entry
+    /// (`Journal::append_op_event`), so the other site would never learn of the operation.
+    pub(crate) async fn require_room_in_journal(&self) -> Result<()> {
+        if self.features().await?.contains(Features::JOURNALING)
+            && self.mirror_state().await? == MirrorState::Primary
+        {
+            self.header_pool()?.require_room().await?;
+        }
+        Ok(())
+    }
+
     /// Commits one entry in each object of the journal. The caller holds the lock, and `pool` holds the image's header.
     ///
     /// # Errors

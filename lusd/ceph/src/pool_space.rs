@@ -23,6 +23,8 @@ const BUSY_INTERVAL: Duration = Duration::from_millis(100);
 const IDLE_DELAY: Duration = Duration::from_millis(900);
 /// A probe without a result after this time no longer delays the next one, nor the opening of an image.
 const SLOW_PROBE: Duration = Duration::from_millis(500);
+/// How long a command waits for the first result.
+const COMMAND_WAIT: Duration = Duration::from_secs(10);
 /// The most probes in flight. Those for hung placement groups stay, because an OSD would keep cancelled ones too.
 const PROBES_MAX: usize = 4;
 
@@ -83,8 +85,12 @@ impl PoolSpace {
 
     /// Waits for the first result, unless the pool is slow.
     pub async fn settle(&self) {
+        self.settle_within(SLOW_PROBE).await;
+    }
+
+    async fn settle_within(&self, limit: Duration) {
         let mut results = self.state.results.subscribe();
-        let _ = timeout_at(self.begun + SLOW_PROBE, results.wait_for(|it| it.count > 0)).await;
+        let _ = timeout_at(self.begun + limit, results.wait_for(|it| it.count > 0)).await;
     }
 
     /// Returns the last result, and keeps the probes frequent.
@@ -143,7 +149,7 @@ impl Pool {
     /// ENOSPC if the pool is full already.
     pub async fn require_room(&self) -> Result<PoolSpace> {
         let space = PoolSpace::watch(self, |_| ()).await?;
-        space.settle().await;
+        space.settle_within(COMMAND_WAIT).await;
         space.require_room().map(|()| space)
     }
 }
@@ -156,6 +162,7 @@ async fn run<F: Future<Output = Option<bool>> + Send + 'static>(
     mut on_result: impl FnMut(bool),
 ) {
     let (mut probes, mut in_flight, mut object, mut next_object) = (JoinSet::new(), HashSet::new(), 0, 1);
+    let mut newest = Instant::now();
     loop {
         if in_flight.len() < PROBES_MAX {
             if in_flight.contains(&object) || (in_flight.is_empty() && !state.is_full.load(Relaxed)) {
@@ -163,15 +170,19 @@ async fn run<F: Future<Output = Option<bool>> + Send + 'static>(
             }
             in_flight.insert(object);
             let result = probe(object);
-            probes.spawn(async move { (object, result.await) });
+            let begun = Instant::now();
+            probes.spawn(async move { (object, begun, result.await) });
         }
         let Ok(Some(first)) = timeout(SLOW_PROBE, probes.join_next()).await else { continue };
         let mut last = None;
-        for (probed, result) in
+        for (probed, begun, result) in
             [first].into_iter().chain(std::iter::from_fn(|| probes.try_join_next())).flatten()
         {
             in_flight.remove(&probed);
-            (object, last) = (probed, result.or(last));
+            // A slow probe must not overrule a later one.
+            if begun >= newest {
+                (object, newest, last) = (probed, begun, result.or(last));
+            }
         }
         if let Some(is_full) = last {
             state.publish(is_full);

@@ -79,6 +79,7 @@ impl Image {
     /// ENOENT; EBUSY if the snapshot is protected; EROFS if the lock owner rejects the request.
     pub async fn remove_snapshot(&self, name: &str) -> Result<()> {
         let c_name = name_cstring("snapshot name", name)?;
+        self.require_room_in_journal().await?;
         self.call("rbd_snap_remove", move |inner| {
             // SAFETY: the handle is live and the name is NUL-terminated.
             let rc = unsafe { sys::rbd_snap_remove(inner.raw(), c_name.as_ptr()) };
@@ -139,6 +140,7 @@ impl Image {
         mut progress: impl FnMut(u64, u64) + Send + 'static,
     ) -> Result<()> {
         let c_name = name_cstring("snapshot name", snapshot)?;
+        self.require_room_in_journal().await?;
         let space = self.require_room().await?;
         // librbd reports no progress while it shrinks an image that has grown since the snapshot.
         self.call_with_probes("rbd_snap_rollback_with_progress", move |inner| {

@@ -25,6 +25,8 @@ pub(crate) trait Librbd: Clone + Send + Sync + 'static {
         len: u64,
         is_thick: bool,
     ) -> impl Future<Output = Result<(), Errno>> + Send + 'static + use<Self>;
+    /// Submits the request before it returns.
+    fn copy_up(&self, offset: u64) -> impl Future<Output = Result<(), Errno>> + Send;
     fn read(&self, offset: u64, len: usize) -> impl Future<Output = Result<Vec<u8>, Errno>> + Send;
     fn extents_or_all(&self, offset: u64, len: u64) -> impl Future<Output = Vec<(u64, u64)>> + Send;
 
@@ -113,12 +115,11 @@ impl Librbd for OpenImage {
         len: u64,
         is_thick: bool,
     ) -> impl Future<Output = Result<(), Errno>> + Send + 'static + use<> {
-        let (request, space) = (self.image.zero(offset, len, is_thick), self.space.clone());
-        async move {
-            let result = request?.await;
-            space.note_result(result);
-            result
-        }
+        noted(self.image.zero(offset, len, is_thick), self.space.clone())
+    }
+
+    fn copy_up(&self, offset: u64) -> impl Future<Output = Result<(), Errno>> + Send {
+        noted(self.image.copy_up(offset), self.space.clone())
     }
 
     async fn read(&self, offset: u64, len: usize) -> Result<Vec<u8>, Errno> {
@@ -128,6 +129,16 @@ impl Librbd for OpenImage {
     async fn extents_or_all(&self, offset: u64, len: u64) -> Vec<(u64, u64)> {
         self.image.extents_or_all(offset, len).await
     }
+}
+
+/// Awaits a change, and records its result for the state of the journal.
+async fn noted(
+    request: Result<impl Future<Output = Result<(), Errno>>, Errno>,
+    space: Arc<ImageSpace>,
+) -> Result<(), Errno> {
+    let result = request?.await;
+    space.note_result(result);
+    result
 }
 
 /// The real [`Osds`]. It holds no reference to the open image, so it cannot delay a close.

@@ -19,23 +19,17 @@
 
 use std::sync::Arc;
 
-use arc_swap::ArcSwapOption;
-use lusd_ceph::{Errno, Error, Layout};
+use lusd_ceph::{Errno, Error};
 use tokio::sync::Mutex;
 
 use crate::ceph::Librbd;
+use crate::copy_up::CopyUps;
 use crate::full_pool;
-use crate::listed_objects::ListedObjects;
+use crate::listed_objects::{GrowingTable, ListedObjects};
 use crate::mirrored::MirroredRange;
 use crate::object_parts::{Part, parts};
 use crate::space::{Room, is_no_space};
 use crate::stored_image::{Description, StoredImage};
-
-/// The objects about which the OSDs and the object map agree. They do so for as long as this daemon holds the lock.
-struct Verified {
-    image_size: u64,
-    objects: ListedObjects,
-}
 
 /// Deallocates the ranges of one image.
 pub(crate) struct Deallocator<L: Librbd> {
@@ -43,8 +37,9 @@ pub(crate) struct Deallocator<L: Librbd> {
     block_size: u64,
     /// Held by a deallocation in a full pool. Another one could shorten an object between its read and its truncation.
     in_full_pool: Mutex<()>,
-    /// `None` until the image may have unlisted objects.
-    verified: ArcSwapOption<Verified>,
+    /// The objects about which the OSDs and the object map agree. They do so for as long as this daemon holds the lock.
+    verified: GrowingTable,
+    copy_ups: Arc<CopyUps<L>>,
 }
 
 /// One range that is being deallocated or queried.
@@ -58,12 +53,17 @@ pub(crate) struct Deallocation<L: Librbd> {
 }
 
 impl<L: Librbd> Deallocator<L> {
-    pub(crate) fn new(stored: Arc<StoredImage<L::Osds>>, block_size: u64) -> Arc<Self> {
+    pub(crate) fn new(
+        stored: Arc<StoredImage<L::Osds>>,
+        copy_ups: Arc<CopyUps<L>>,
+        block_size: u64,
+    ) -> Arc<Self> {
         Arc::new(Self {
             stored,
             block_size,
             in_full_pool: Mutex::default(),
-            verified: ArcSwapOption::empty(),
+            verified: GrowingTable::default(),
+            copy_ups,
         })
     }
 
@@ -74,10 +74,12 @@ impl<L: Librbd> Deallocator<L> {
         (offset, len): (u64, u64),
         listed: Option<&ListedObjects>,
     ) -> Deallocation<L> {
-        let (layout, verified) = (image.layout(), self.verified.load());
+        let layout = image.layout();
         // The table of listed objects ignores striping.
-        let known = [listed.filter(|_| layout.stripe_count == 1), verified.as_ref().map(|it| &it.objects)];
-        let is_suspect = |part: &Part| !known.iter().flatten().any(|table| table.contains(part.object));
+        let listed = listed.filter(|_| layout.stripe_count == 1);
+        let is_suspect = |part: &Part| {
+            !listed.is_some_and(|it| it.contains(part.object)) && !self.verified.contains(part.object)
+        };
         let suspects = parts(layout, offset, len).filter(is_suspect).collect();
         Deallocation { owner: self.clone(), image: image.clone(), offset, len, suspects }
     }
@@ -130,6 +132,10 @@ impl<L: Librbd> Deallocation<L> {
         if let Some(zeroed) = started {
             zeroed.await?;
         } else if let Some(description) = self.describe().await?.filter(|it| it.header.is_mirrored) {
+            // Unlike a deallocation, a marker creates its object although the copy-up was refused.
+            if self.owner.copy_ups.is_needed(&self.image, self.offset, self.len) {
+                self.owner.copy_ups.run(&self.image, self.offset, self.len).await?;
+            }
             return self.mirrored().deallocate(&description).await;
         } else {
             self.start().await?;
@@ -201,8 +207,9 @@ impl<L: Librbd> Deallocation<L> {
         let existing = self.existing_suspects().await?;
         let blocks = Vec::from_iter(existing.iter().map(|part| (part.offset, self.owner.block_size)));
         self.image.zero_all(blocks.clone(), true).await?;
-        if let Some(verified) = &*self.owner.verified.load() {
-            existing.iter().for_each(|part| verified.objects.insert(part.object));
+        if !existing.is_empty() {
+            // The query has sized the table.
+            self.owner.verified.insert(self.image.layout(), 0, existing.iter().map(|part| part.object));
         }
         Ok(blocks)
     }
@@ -216,26 +223,15 @@ impl<L: Librbd> Deallocation<L> {
         let Some(description) = self.describe().await?.filter(|it| it.header.may_have_unlisted) else {
             return Ok(existing);
         };
-        let verified = self.verified(description.header.size);
+        let mut missing = Vec::new();
         for (part, size) in description.sizes_of(&self.suspects).await? {
             match size {
-                None => verified.objects.insert(part.object),
+                None => missing.push(part.object),
                 Some(size) if size > part.offset_in_object(self.image.layout()) => existing.push(part),
                 Some(_) => {}
             }
         }
+        self.owner.verified.insert(self.image.layout(), description.header.size, missing.into_iter());
         Ok(existing)
-    }
-
-    /// Returns the table of verified objects. An image that has grown gets a new one.
-    fn verified(&self, image_size: u64) -> Arc<Verified> {
-        self.owner.verified.load_full().filter(|it| it.image_size >= image_size).unwrap_or_else(|| {
-            let Layout { object_size, stripe_count, .. } = self.image.layout();
-            let objects =
-                ListedObjects::new(image_size.next_multiple_of(object_size * stripe_count), object_size);
-            let verified = Arc::new(Verified { image_size, objects });
-            self.owner.verified.store(Some(verified.clone()));
-            verified
-        })
     }
 }

@@ -3,6 +3,7 @@
 #![forbid(unsafe_code)]
 
 mod ceph;
+mod copy_up;
 mod data_objects;
 mod deallocation;
 mod full_pool;
@@ -28,12 +29,13 @@ use lusd_block::backend::{
 };
 use lusd_block::erase;
 use lusd_block::shard::ShardContext;
-use lusd_ceph::{Errno, Image, Pool, Token};
+use lusd_ceph::{Errno, Image, Pool, SubmitError, Token};
 use lusd_completion::{CompletionQueue, Mapped, Op, OpBuffers};
 use lusd_scsi::Operation;
-use smallvec::{SmallVec, smallvec};
+use smallvec::smallvec;
 
 use self::ceph::{OpenImage, RadosImage};
+use self::copy_up::CopyUps;
 use self::deallocation::{Deallocation, Deallocator};
 use self::native::{NativeClient, NativeReads};
 use self::space::{ImageSpace, Room};
@@ -46,6 +48,7 @@ pub struct RbdBackend {
     native: Option<NativeReads>,
     stored: Arc<StoredImage>,
     deallocator: Arc<Deallocator<OpenImage>>,
+    copy_ups: Arc<CopyUps<OpenImage>>,
 }
 
 impl RbdBackend {
@@ -56,12 +59,14 @@ impl RbdBackend {
         pool: Pool,
         space: Arc<ImageSpace>,
         block_size: u64,
+        is_clone: bool,
         native: Option<NativeClient>,
     ) -> Self {
         let stored = StoredImage::new(RadosImage { pool: pool.clone(), id: image.id().to_owned() });
         let native = native.map(|client| NativeReads::new(client, pool, image.clone(), stored.clone()));
-        let deallocator = Deallocator::new(stored.clone(), block_size);
-        Self { open: OpenImage { image, space }, native, deallocator, stored }
+        let copy_ups = CopyUps::new(stored.clone(), is_clone);
+        let deallocator = Deallocator::new(stored.clone(), copy_ups.clone(), block_size);
+        Self { open: OpenImage { image, space }, native, deallocator, copy_ups, stored }
     }
 
     fn deallocation(&self, offset: u64, len: u64) -> Deallocation<OpenImage> {
@@ -69,21 +74,64 @@ impl RbdBackend {
         self.deallocator.prepare(&self.open, (offset, len), listed.as_deref())
     }
 
-    /// Returns the token of a change or a flush, whose result goes to `observer` and to the state of the journal.
+    /// Submits a change that can take space. `call` passes it to librbd.
     #[inline]
-    fn tracked(&self, token: u64, observer: Option<impl FnOnce(bool) + Send + 'static>) -> Token {
-        let journaled = self.open.space.is_journaled().then(|| self.open.space.clone());
-        if observer.is_none() && journaled.is_none() {
-            return token.into();
+    fn write(
+        &self,
+        queue: &Arc<CompletionQueue>,
+        token: u64,
+        observer: Option<impl FnOnce(bool) + Send + 'static>,
+        (offset, len): (u64, u64),
+        call: impl FnOnce(&Image, &Arc<CompletionQueue>, Token) -> Result<(), SubmitError> + Send + 'static,
+    ) -> Submitted {
+        if self.open.space.room() != Room::Available {
+            return Submitted::Done(Err(BackendError::NoSpace));
         }
-        Token::observed(token, move |result| {
-            if let Some(space) = journaled {
-                space.note_result(result);
+        if !self.copy_ups.is_needed(&self.open, offset, len) {
+            return submitted(call(&self.open.image, queue, tracked(&self.open.space, token, observer)));
+        }
+        let (open, copy_ups, queue) = (self.open.clone(), self.copy_ups.clone(), queue.clone());
+        let preparation = open.image.prepare_write();
+        tokio::spawn(async move {
+            let sent = copy_ups.run(&open, offset, len).await.and_then(|()| {
+                call(&open.image, &queue, tracked(&open.space, token, observer))
+                    .map_err(|refused| refused.errno)
+            });
+            drop(preparation);
+            if let Err(errno) = sent {
+                queue.complete(token, Err(errno));
             }
-            if let Some(observer) = observer {
-                observer(result.is_ok());
-            }
-        })
+        });
+        Submitted::Pending
+    }
+}
+
+/// Returns the token of a change or a flush, whose result goes to `observer` and to the state of the journal.
+#[inline]
+fn tracked(
+    space: &Arc<ImageSpace>,
+    token: u64,
+    observer: Option<impl FnOnce(bool) + Send + 'static>,
+) -> Token {
+    let journaled = space.is_journaled().then(|| space.clone());
+    if observer.is_none() && journaled.is_none() {
+        return token.into();
+    }
+    Token::observed(token, move |result| {
+        if let Some(space) = journaled {
+            space.note_result(result);
+        }
+        if let Some(observer) = observer {
+            observer(result.is_ok());
+        }
+    })
+}
+
+#[inline]
+fn submitted(result: Result<(), SubmitError>) -> Submitted {
+    match result {
+        Ok(()) => Submitted::Pending,
+        Err(refused) => Submitted::Done(Err(BackendError::from_errno(refused.errno))),
     }
 }
 
@@ -92,69 +140,60 @@ impl Backend for RbdBackend {
         if self.native.as_ref().is_some_and(|native| native.submit(shard, &op, token)) {
             return Submitted::Pending;
         }
-        let allocates = matches!(
-            op,
-            Primitive::Write { .. }
-                | Primitive::WriteSame { .. }
-                | Primitive::WriteZeroes { may_unmap: false, .. }
-        );
-        if allocates && self.open.space.room() != Room::Available {
-            return Submitted::Done(Err(BackendError::NoSpace));
-        }
         let observer = self.native.as_ref().and_then(|native| native.track(&op));
-        let tracked = |observer| self.tracked(token, observer);
         let (image, queue) = (&self.open.image, &shard.queue);
-        let result = match op {
+        match op {
             Primitive::Read { offset, len } => {
-                read::submit(image, &self.stored, queue, token, (offset, len), ())
+                submitted(read::submit(image, &self.stored, queue, token, (offset, len), ()))
             }
             Primitive::Write { offset, data } => {
-                let buffers: SmallVec<[Bytes; 2]> = smallvec![data];
-                image.write(queue, tracked(observer), offset, buffers)
+                self.write(queue, token, observer, (offset, data.len() as u64), move |image, queue, token| {
+                    image.write(queue, token, offset, smallvec![data])
+                })
             }
             // Completed writes are durable, so a flush only has to notice a lost lock.
             Primitive::Flush if self.open.space.room() == Room::JournalStopped => {
                 let fence = self.stored.check_fence();
-                return spawn(queue, token, async { fence.await.map(|()| None) });
+                spawn(queue, token, async { fence.await.map(|()| None) })
             }
-            Primitive::Flush => image.flush(queue, tracked(observer)),
+            Primitive::Flush => submitted(image.flush(queue, tracked(&self.open.space, token, observer))),
             Primitive::Mapped { offset, len } if image.rate_limit().is_some() => {
                 let extents = self.deallocation(offset, len).query();
-                return spawn(queue, token, async { extents.await.map(Some) });
+                spawn(queue, token, async { extents.await.map(Some) })
             }
-            Primitive::Mapped { offset, len } => return Submitted::Done(Ok(fully_mapped(offset, len))),
+            Primitive::Mapped { offset, len } => Submitted::Done(Ok(fully_mapped(offset, len))),
             Primitive::Hole { offset, len } => {
                 let listed = self.native.as_ref().and_then(NativeReads::listed);
                 if listed.is_some_and(|listed| listed.contains_any(offset, len)) {
                     return Submitted::Done(Ok(Bytes::new()));
                 }
                 let (stored, header_changes) = (self.stored.clone(), image.header_changes());
-                return spawn(queue, token, async move {
+                spawn(queue, token, async move {
                     Ok(holes::is_hole(&stored, offset, len, header_changes)
                         .await
                         .then(|| vec![(offset, len)]))
-                });
+                })
             }
             Primitive::WriteZeroes { offset, len, may_unmap: true } => {
                 let deallocated = self.deallocation(offset, len).submit();
-                return spawn(queue, token, async {
+                spawn(queue, token, async {
                     let result = deallocated.await;
                     if let Some(observer) = observer {
                         observer(result.is_ok());
                     }
                     result.map(|()| None)
-                });
+                })
             }
             Primitive::WriteZeroes { offset, len, may_unmap: false } => {
-                image.write_zeroes(queue, tracked(observer), offset, len, true)
+                self.write(queue, token, observer, (offset, len), move |image, queue, token| {
+                    image.write_zeroes(queue, token, offset, len, true)
+                })
             }
             Primitive::WriteSame { offset, len, pattern } => {
-                image.write_same(queue, tracked(observer), offset, len, pattern)
+                self.write(queue, token, observer, (offset, len), move |image, queue, token| {
+                    image.write_same(queue, token, offset, len, pattern)
+                })
             }
-        };
-        match result {
-            Ok(()) => Submitted::Pending,
-            Err(refused) => Submitted::Done(Err(BackendError::from_errno(refused.errno))),
         }
     }
 
@@ -175,6 +214,10 @@ impl Backend for RbdBackend {
     }
 
     fn set_metadata(&self, key: &'static str, value: Option<&'static str>) -> BackendFuture<()> {
+        // An erase that fails after it has set its marker leaves the disk unreadable.
+        if value.is_some() && self.open.space.room() != Room::Available {
+            return Box::pin(std::future::ready(Err(Errno::ENOSPC)));
+        }
         let image = self.open.image.clone();
         Box::pin(async move { image.set_metadata(key, value).await.map_err(|error| error.errno()) })
     }

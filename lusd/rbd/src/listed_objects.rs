@@ -4,8 +4,12 @@
 //! example after an interrupted rollback, and its data is stale. A missing bit only sends reads to librbd. A bit that
 //! outlives the map's entry is harmless too, because the lock's owner removes an object before it marks it absent.
 
+use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
+
+use arc_swap::ArcSwapOption;
+use lusd_ceph::Layout;
 
 /// librbd's limit on the entries of an object map. It limits the bits to 32 MB.
 const OBJECTS_MAX: u64 = 256_000_000;
@@ -55,6 +59,27 @@ impl ListedObjects {
         for (word, bit) in objects.filter_map(|object| self.position(object)) {
             word.fetch_and(!bit, Relaxed);
         }
+    }
+}
+
+/// A set of objects that is allocated on first use, with the image size that it covers. It may forget objects, and does so
+/// when the image has grown.
+#[derive(Default)]
+pub(crate) struct GrowingTable(ArcSwapOption<(u64, ListedObjects)>);
+
+impl GrowingTable {
+    pub(crate) fn contains(&self, object: u64) -> bool {
+        self.0.load().as_ref().is_some_and(|table| table.1.contains(object))
+    }
+
+    pub(crate) fn insert(&self, layout: Layout, image_size: u64, objects: impl Iterator<Item = u64>) {
+        let table = self.0.load_full().filter(|table| table.0 >= image_size).unwrap_or_else(|| {
+            let size = image_size.next_multiple_of(layout.object_size * layout.stripe_count);
+            let table = Arc::new((size, ListedObjects::new(size, layout.object_size)));
+            self.0.store(Some(table.clone()));
+            table
+        });
+        objects.for_each(|object| table.1.insert(object));
     }
 }
 

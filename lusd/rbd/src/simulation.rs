@@ -18,6 +18,7 @@ use self::history::{Change, History};
 use self::model::{Cluster, Model, Rule};
 use self::store::{BLOCK, SIZE, Store};
 use crate::ceph::Librbd;
+use crate::copy_up::CopyUps;
 use crate::deallocation::Deallocator;
 use crate::holes::is_hole;
 use crate::read::ReadCheck;
@@ -40,19 +41,22 @@ enum Action {
     /// Another daemon takes over, and the old owner then gets one command of each kind.
     Fence,
     FillPool,
+    /// The pool refuses one request, and the owner does not notice that it was full.
+    FillPoolBriefly,
     /// A write and a mirror snapshot, as another host and a schedule cause them.
     WriteAndSnapshot,
 }
 use Action::*;
 
 const COMMANDS: [Action; 5] = [Read, Write, Deallocate, WriteZeroes, Query];
-const EVENTS: [Action; 8] =
-    [Read, Write, Deallocate, Snapshot, MirrorSnapshot, Fence, FillPool, WriteAndSnapshot];
+const EVENTS: [Action; 9] =
+    [Read, Write, Deallocate, Snapshot, MirrorSnapshot, Fence, FillPool, FillPoolBriefly, WriteAndSnapshot];
 
 struct World {
     model: Model,
     stored: Arc<StoredImage<Model>>,
     deallocator: Arc<Deallocator<Model>>,
+    copy_ups: Arc<CopyUps<Model>>,
     history: Mutex<History>,
     /// librbd takes one snapshot at a time.
     snapshots: tokio::sync::Mutex<()>,
@@ -76,10 +80,16 @@ impl World {
     }
 
     async fn write(&self, bytes: &Range<u64>, value: u8) -> Result<(), Errno> {
-        match self.model.room() {
-            Room::Available => self.model.change(bytes.clone(), Some(value)).await,
-            _ => Err(Errno::ENOSPC),
+        if self.model.room() != Room::Available {
+            return Err(Errno::ENOSPC);
         }
+        let (len, preparation) = (bytes.end - bytes.start, self.model.prepare_write());
+        if self.copy_ups.is_needed(&self.model, bytes.start, len) {
+            self.copy_ups.run(&self.model, bytes.start, len).await?;
+        }
+        let written = self.model.change(bytes.clone(), Some(value));
+        drop(preparation);
+        written.await
     }
 
     async fn perform(&self, action: Action, bytes: &Range<u64>) -> Result<(), String> {
@@ -118,6 +128,10 @@ impl World {
                 tokio::time::sleep(Duration::from_millis(offset * 100)).await;
                 model.state().is_known_full = true;
             }
+            FillPoolBriefly => {
+                let store = &mut model.state().store;
+                (store.is_full, store.is_briefly_full) = (true, true);
+            }
             WriteAndSnapshot => {
                 self.record(start, bytes, value, self.write(bytes, value).await);
                 self.snapshot(true).await?;
@@ -150,7 +164,8 @@ impl World {
         self.deallocations.lock().unwrap().retain(|it| *it != start);
         self.record(start, bytes, 0, result);
         let store = &self.model.state().store;
-        let may_fail = store.is_fenced || (store.is_full && (store.has_parent || store.has_snapshots));
+        let may_fail = store.is_fenced
+            || ((store.is_full || store.is_briefly_full) && (store.has_parent || store.has_snapshots));
         result.or_else(|errno| if may_fail { Ok(()) } else { Err(format!("a deallocation got {errno}")) })
     }
 
@@ -195,9 +210,15 @@ async fn run(seed: u64, event: Option<(Action, u32)>, without: Option<Rule>) -> 
     let (image, space_max) = (format!("{store:?}"), store.is_full.then(|| store.space_max()));
     let model = Cluster::new(store, rng.fork(), event.map_or(0, |it| it.1), without);
     let stored = StoredImage::new(model.clone());
-    let deallocator = Deallocator::new(stored.clone(), if model.has(Rule::WholeBlocks) { BLOCK } else { 1 });
+    let copy_ups =
+        CopyUps::new(stored.clone(), model.has(Rule::CopyUpFirst) && model.state().store.has_parent);
+    let deallocator = Deallocator::new(
+        stored.clone(),
+        copy_ups.clone(),
+        if model.has(Rule::WholeBlocks) { BLOCK } else { 1 },
+    );
     let (history, snapshots, deallocations) = (history.into(), Default::default(), Mutex::default());
-    let world = Arc::new(World { model, stored, deallocator, history, snapshots, deallocations });
+    let world = Arc::new(World { model, stored, deallocator, copy_ups, history, snapshots, deallocations });
 
     let others = [Read, Write, Deallocate, WriteZeroes, Query, MirrorSnapshot, MirrorSnapshot];
     let mut actions = vec![(Deallocate, random_range(&mut rng), Some(rng.u64(..20)))];
@@ -266,6 +287,7 @@ fn each_rule_is_needed() {
         (Rule::UnlistedObjects, Read, "wrong data"),
         (Rule::MirrorMarkers, Read, "the mirror differs"),
         (Rule::FullPool, Write, "a full pool has grown"),
+        (Rule::CopyUpFirst, FillPoolBriefly, "wrong data"),
         (Rule::SnapshotWaits, Snapshot, "a deallocation outlasts"),
     ] {
         let fault = explore(0..500, &[event], Some(rule)).err().unwrap_or_default();

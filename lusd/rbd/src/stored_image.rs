@@ -70,6 +70,8 @@ pub(crate) struct StoredImage<O: Osds = RadosImage> {
     asked_at: AtomicU64,
     /// The value of [`lusd_ceph::Image::header_changes`] for the last description, unless that is of a mirrored image.
     unmirrored_at: AtomicU64,
+    /// Like `unmirrored_at`, unless the description is of a clone with snapshots.
+    atomic_copy_up_at: AtomicU64,
     /// The number of descriptions whose reading has begun.
     readings: AtomicU64,
 }
@@ -84,6 +86,7 @@ impl<O: Osds> StoredImage<O> {
             may_have_parent: AtomicBool::new(true),
             asked_at: AtomicU64::new(u64::MAX),
             unmirrored_at: AtomicU64::new(u64::MAX),
+            atomic_copy_up_at: AtomicU64::new(u64::MAX),
             readings: AtomicU64::new(0),
         })
     }
@@ -102,6 +105,11 @@ impl<O: Osds> StoredImage<O> {
     /// Returns true if the header has been read since its last change, and had no mirror snapshot.
     pub(crate) fn is_known_unmirrored(&self, header_changes: u64) -> bool {
         self.unmirrored_at.load(Relaxed) == header_changes
+    }
+
+    /// Returns true if the header has been read since its last change, and lacked a parent or snapshots.
+    pub(crate) fn is_known_to_copy_up_atomically(&self, header_changes: u64) -> bool {
+        self.atomic_copy_up_at.load(Relaxed) == header_changes
     }
 
     /// Reads the ID of the newest snapshot that the image has ever had. It fails as [`Self::check_fence`] does.
@@ -130,6 +138,8 @@ impl<O: Osds> StoredImage<O> {
         let (header, data) = self.osds.read_header().await?;
         self.may_have_parent.store(header.has_parent, Relaxed);
         self.unmirrored_at.store(if header.is_mirrored { u64::MAX } else { header_changes }, Relaxed);
+        let is_atomic = !header.has_parent || !header.has_snapshots;
+        self.atomic_copy_up_at.store(if is_atomic { header_changes } else { u64::MAX }, Relaxed);
         Ok(cached.insert(Arc::new(Description { header_changes, reading, header, data })).clone())
     }
 

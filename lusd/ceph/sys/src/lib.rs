@@ -297,6 +297,16 @@ unsafe extern "C" {
         c: *mut rbd_completion_t,
     ) -> c_int;
     pub fn rbd_aio_discard(image: rbd_image_t, off: u64, len: u64, c: rbd_completion_t) -> c_int;
+    pub fn rbd_aio_compare_and_write(
+        image: rbd_image_t,
+        off: u64,
+        len: size_t,
+        cmp_buf: *const c_char,
+        buf: *const c_char,
+        c: rbd_completion_t,
+        mismatch_off: *mut u64,
+        op_flags: c_int,
+    ) -> ssize_t;
     pub fn rbd_flush(image: rbd_image_t) -> c_int;
     pub fn rbd_aio_flush(image: rbd_image_t, c: rbd_completion_t) -> c_int;
     pub fn rbd_aio_get_return_value(c: rbd_completion_t) -> ssize_t;

@@ -329,6 +329,7 @@ impl OpenImage for CephImage {
             self.pool.clone(),
             self.space.clone(),
             self.block_size,
+            self.chain.header.parent.is_some(),
             self.native.clone(),
         ))
     }

@@ -20,6 +20,7 @@ pub(super) enum Rule {
     MirrorMarkers,
     FullPool,
     SnapshotWaits,
+    CopyUpFirst,
 }
 
 pub(super) struct State {
@@ -177,6 +178,10 @@ impl Librbd for Model {
         is_thick: bool,
     ) -> impl Future<Output = Result<(), Errno>> + Send + 'static + use<> {
         self.change(offset..offset + len, is_thick.then_some(0))
+    }
+
+    async fn copy_up(&self, offset: u64) -> Result<(), Errno> {
+        self.request(|store| store.copy_up(store.locate(offset).0)).await
     }
 
     async fn read(&self, offset: u64, len: usize) -> Result<Vec<u8>, Errno> {

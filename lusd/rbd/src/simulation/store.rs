@@ -29,6 +29,8 @@ pub(super) struct Store {
     /// The image at the other site.
     pub(super) copy: Option<Vec<u8>>,
     pub(super) is_full: bool,
+    /// Whether the pool has room again after the next refusal.
+    pub(super) is_briefly_full: bool,
     pub(super) is_fenced: bool,
     /// The number of changes for which an OSD would keep the old data for a snapshot.
     clones: usize,
@@ -56,6 +58,7 @@ impl Store {
             is_erasure_coded: rng.u8(..3) == 0,
             copy: None,
             is_full: rng.u8(..4) == 0,
+            is_briefly_full: false,
             is_fenced: false,
             clones: 0,
         };
@@ -117,6 +120,23 @@ impl Store {
         space
     }
 
+    fn allocate(&mut self) -> Result<(), Errno> {
+        let is_refused = self.is_full;
+        self.is_full &= !self.is_briefly_full;
+        if is_refused { Err(Errno::ENOSPC) } else { Ok(()) }
+    }
+
+    /// Executes a request that only copies an object up from the parent.
+    pub(super) fn copy_up(&mut self, object: usize) -> Result<(), Errno> {
+        self.check_fence()?;
+        self.listed.iter_mut().for_each(|listed| listed[object] = true);
+        if self.has_parent && self.objects[object].is_none() {
+            self.allocate()?;
+            self.objects[object] = Some(vec![Some(PARENT_DATA); OBJECT]);
+        }
+        Ok(())
+    }
+
     /// Executes one object request of librbd: a write of `value`, or a discard.
     pub(super) fn change(
         &mut self,
@@ -128,8 +148,12 @@ impl Store {
             return Ok(());
         }
         self.check_fence()?;
-        let old = &self.objects[object];
-        let mut new = old.clone().or_else(|| self.has_parent.then(|| vec![Some(PARENT_DATA); OBJECT]));
+        // With snapshots, the parent's data is a request of its own, and the change does not wait for its result.
+        let copied = if self.has_parent && self.has_snapshots { self.copy_up(object) } else { Ok(()) };
+        let old = self.objects[object].clone();
+        let mut new = old
+            .clone()
+            .or_else(|| (self.has_parent && copied.is_ok()).then(|| vec![Some(PARENT_DATA); OBJECT]));
         let is_removal = value.is_none() && extent.len() == OBJECT && !self.has_parent;
         match &mut new {
             new if value.is_some() => {
@@ -146,13 +170,13 @@ impl Store {
         if let Some(listed) = &mut self.listed {
             listed[object] = !is_removal;
         }
-        if self.is_full && new.as_ref().map(Vec::len) > old.as_ref().map(Vec::len) {
-            return Err(Errno::ENOSPC);
+        if new.as_ref().map(Vec::len) > old.as_ref().map(Vec::len) {
+            self.allocate()?;
         }
-        self.clones += usize::from(self.has_snapshots && new != *old);
+        self.clones += usize::from(self.has_snapshots && new != old);
         self.changed[object][extent].fill(true);
         self.objects[object] = new;
-        Ok(())
+        copied
     }
 
     /// Fences the owner. The next owner overwrites the whole image.
