@@ -1,15 +1,17 @@
 //! EXTENDED COPY between two LUs or within one, a chunk at a time. I/O to an LU that another daemon owns is forwarded
 //! to that daemon, like host I/O. The owner is looked up again before each step.
 //!
-//! Each chunk passes the gate (ownership and range lock check) of the source LU and then that of the destination, never
-//! both at once. A copy therefore blocks other commands only on the chunk being written, and waits like any other
+//! Each chunk passes the gate (ownership and range lock check) of the source LU and then that of the destination.
+//! A copy therefore blocks other commands only on the chunk being written, and waits like any other
 //! command. Because a copy can run for a long time, it is aborted when its initiator is gone ([`CopyJob::check_alive`])
 //! and paused while the initiator is unresponsive ([`CopyJob::is_heard`]).
 
 pub mod abort;
+mod addressed;
 mod chunks;
 
 use std::cell::Cell;
+use std::collections::BTreeSet;
 use std::fmt::Debug;
 use std::pin::Pin;
 use std::rc::Rc;
@@ -24,6 +26,7 @@ use lusd_scsi::{
 };
 use tokio::sync::Notify;
 
+use self::abort::CopyAbort;
 pub use self::chunks::{CHUNK_BYTES_MAX, CHUNK_BYTES_MIN};
 use self::chunks::{chunks, writes};
 use crate::backend::{BackendError, Primitive};
@@ -34,7 +37,7 @@ use crate::job::{Failure, Steps, leave};
 use crate::lu::Unit;
 use crate::qos::{Account, Cost};
 use crate::shard::in_flight::JobRegistration;
-use crate::stale::User;
+use crate::stale::{Check, User};
 use crate::work::TaskStamp;
 
 /// Polling interval while an EXTENDED COPY waits for an LU to accept I/O again, for QoS admission, or for input from a
@@ -67,7 +70,7 @@ pub type StepFuture<'a> = Pin<Box<dyn Future<Output = Result<StepOutcome, Failur
 pub trait RemoteAccess: Debug {
     /// Returns whether another daemon serves the LU or is about to.
     fn is_remote(&self, unit: &Unit) -> bool;
-    /// Executes a read, write or write-zeroes step on the LU's owner. When the future resolves, the owner has either
+    /// Executes a read, write, write-zeroes or flush on the LU's owner. When the future resolves, the owner has either
     /// completed or abandoned the step.
     fn execute<'a>(&'a self, unit: &'a Arc<Unit>, step: Primitive) -> StepFuture<'a>;
 }
@@ -109,7 +112,11 @@ pub struct CopyJob<'a> {
     /// Detects stalled I/O threads, and tracks whether the daemon is isolated (barred from submitting any I/O).
     pub stall_detector: &'a StallDetector,
     /// The LU to which the command was sent.
-    pub unit: &'a Unit,
+    pub unit: &'a Arc<Unit>,
+    /// The route to that LU after it has moved. `None` if forwarding is unavailable.
+    pub owner: Option<&'a dyn RemoteAccess>,
+    /// Cancels the step that another daemon executes.
+    pub abort: &'a CopyAbort,
     /// The command's timestamps, and the counter values from its arrival that reveal a later reset or abort.
     pub entry: TaskStamp,
     /// The most bytes of a chunk. The copy has this much buffer memory.
@@ -132,13 +139,22 @@ impl CopyJob<'_> {
     pub async fn run(&self, copy: &ExtendedCopy, units: &[Option<CopyTarget>]) -> Result<(), Failure> {
         let logical: Vec<Option<&LogicalUnit>> =
             units.iter().map(|target| target.as_ref().map(|target| &target.unit.scsi)).collect();
+        // The LUs that the copy has read and written. A repetition must not find other data in a source.
+        let (mut read, mut written) = (BTreeSet::new(), BTreeSet::new());
         for at in 0..copy.segments() {
             if let Some(step) = copy.segment(at, &logical).map_err(Failure::Check)? {
                 let (Some(source), Some(destination)) = (&units[step.source], &units[step.destination])
                 else {
                     unreachable!("a segment with a unit that cannot be reached")
                 };
-                self.segment(copy, &step, source, destination).await?;
+                read.insert(source.unit.id);
+                written.insert(destination.unit.id);
+                match self.segment(copy, &step, source, destination).await {
+                    Err(Failure::Moved) if !read.is_disjoint(&written) => {
+                        return Err(Failure::Check(Fault::CopyAborted.into()));
+                    }
+                    result => result?,
+                }
             }
             copy.record.segment_done();
         }
@@ -177,7 +193,12 @@ impl CopyJob<'_> {
                 // The daemon that owns the LU checks its barriers, reservations and QoS limits.
                 Some(elsewhere) => {
                     target.check(&op, None)?;
-                    elsewhere.execute(&target.unit, op.clone()).await?
+                    let step = elsewhere.execute(&target.unit, op.clone());
+                    if self.writes_other_lu(target, &op) {
+                        self.write_remotely(step).await?
+                    } else {
+                        step.await?
+                    }
                 }
                 None => self.step_local(target, range, op.clone()).await?,
             };
@@ -195,6 +216,11 @@ impl CopyJob<'_> {
         }
     }
 
+    /// Returns true if `op` changes another LU than the [one that the copy was sent to](addressed).
+    fn writes_other_lu(&self, target: &CopyTarget, op: &Primitive) -> bool {
+        op.read_len() == 0 && !Arc::ptr_eq(&target.unit, self.unit) && Check::AddressedLu.is_on()
+    }
+
     /// Executes one read or write of the copy on this daemon. It passes the LU's gate (the admission check for all
     /// I/O), so that it is ordered with reservation changes.
     async fn step_local(
@@ -209,10 +235,25 @@ impl CopyJob<'_> {
             let cost = if op.read_len() > 0 { Cost::read(moved) } else { Cost::write(moved) };
             self.wait_for_qos(throttle.account(target.user.host()), cost).await?;
         }
+        let writes_other_lu = self.writes_other_lu(target, &op);
+        while writes_other_lu && self.is_addressed_lu_held() {
+            self.wait_for_initiator().await?;
+            tokio::time::sleep(HELD_RETRY).await;
+        }
         let Some(mut permit) = self.enter(target, range).await? else {
             return Ok(StepOutcome::NotServed);
         };
         let admitted = if op.read_len() > 0 { BlockOp::Read(range) } else { BlockOp::WriteAtomic(range) };
+        unit.gate.lock_ranges(&mut permit, if admitted.modifies() { admitted.ranges() } else { &[] });
+        let _preparation = writes_other_lu.then(|| unit.prepare_write());
+        if writes_other_lu {
+            let may_write = self.may_write_locally().await;
+            if may_write != Ok(true) || unit.gate.is_revoked(permit.epoch()) {
+                // Nothing was submitted, so it does not matter whether this daemon still owns the LU.
+                let _ = unit.gate.leave(permit);
+                return may_write.map(|_| StepOutcome::Retry);
+            }
+        }
         if let Err(failure) = target.check(&op, Some(&admitted)) {
             leave(unit, permit, None)?;
             // The LU may be about to move to another daemon.
@@ -222,8 +263,6 @@ impl CopyJob<'_> {
                 Ok(StepOutcome::NotServed)
             };
         }
-        let changed = if op.read_len() == 0 { &[range][..] } else { &[] };
-        unit.gate.lock_ranges(&mut permit, changed);
         let _listed = admitted.modifies().then(|| (self.list_write)(unit, range));
         let result = self.steps.perform(unit, permit.epoch(), op).await;
         leave(unit, permit, result.as_ref().err().copied())?;

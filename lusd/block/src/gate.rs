@@ -344,6 +344,11 @@ impl Gate {
         matches!(split(self.state.load(SeqCst)).1, MODE_OPEN | MODE_HELD)
     }
 
+    /// Returns true if this daemon serves the LU, and has not quiesced it.
+    pub(crate) fn is_open(&self) -> bool {
+        split(self.state.load(SeqCst)).1 == MODE_OPEN
+    }
+
     /// Returns the ownership epoch under which this daemon last started serving the LU.
     pub fn epoch(&self) -> LuEpoch {
         split(self.state.load(SeqCst)).0

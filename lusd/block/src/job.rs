@@ -142,6 +142,8 @@ pub enum Failure {
     Aborted,
     /// This daemon lost ownership of the LU while the job ran, so no status may be sent.
     Revoked,
+    /// A copy cannot continue here, because the LU that it was sent to has moved. Its host can repeat it.
+    Moved,
     /// The command fails with this CHECK CONDITION.
     Check(CheckCondition),
 }

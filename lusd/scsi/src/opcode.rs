@@ -153,6 +153,8 @@ pub enum BlockCommand {
     Write,
     /// WRITE SAME (16) with NDOB set, which zeroes the blocks without transferring data.
     WriteZeroes,
+    /// SYNCHRONIZE CACHE (16).
+    Flush,
 }
 
 impl BlockCommand {
@@ -164,6 +166,7 @@ impl BlockCommand {
             Self::Read => (READ_16, 0),
             Self::Write => (WRITE_16, 0),
             Self::WriteZeroes => (WRITE_SAME_16, NDOB),
+            Self::Flush => (SYNCHRONIZE_CACHE_16, 0),
         };
         cdb[2..10].copy_from_slice(&lba.to_be_bytes());
         cdb[10..14].copy_from_slice(&blocks.to_be_bytes());

@@ -32,8 +32,7 @@ pub enum Outcome {
     /// The command changed nothing and has waited so long that the initiator may have timed it out. The initiator gets
     /// BUSY.
     Late,
-    /// The command was not started, because it is late and its LU has had another owner. The initiator gets a unit
-    /// attention, and sends it again.
+    /// The command cannot follow its LU to another daemon. The initiator gets a unit attention, and sends it again.
     Moved,
     /// The command failed with CHECK CONDITION.
     Check(CheckCondition),
@@ -58,6 +57,7 @@ impl From<Failure> for Outcome {
             Failure::Miscompare(byte) => Self::Miscompare(byte),
             Failure::Late => Self::Late,
             Failure::Aborted => Self::Aborted,
+            Failure::Moved => Self::Moved,
             Failure::Revoked => Self::Revoked,
             Failure::Check(check) => Self::Check(check),
         }

@@ -18,7 +18,7 @@ use super::operations::{Started, leave};
 use crate::backend::BackendError;
 use crate::cancel::CancelToken;
 use crate::copy::abort::CopyAbort;
-use crate::copy::{CopyJob, CopyTarget};
+use crate::copy::{CopyJob, CopyTarget, RemoteAccess};
 use crate::erase::{self, EraseJob, Stage};
 use crate::gate::{LuEpoch, Permit};
 use crate::job::{self, Failure, Job};
@@ -43,6 +43,8 @@ pub struct CopyRequest {
     pub copy: Box<ExtendedCopy>,
     /// The LU for each target descriptor, or `None` if no LU of the session matches it.
     pub targets: Vec<Option<CopyTarget>>,
+    /// See [`CopyJob::owner`].
+    pub owner: Option<Rc<dyn RemoteAccess>>,
     /// Stops the copy when its task is aborted.
     pub abort: Rc<CopyAbort>,
     /// Buffer memory for one chunk, held until the copy ends. Its size limits the chunks.
@@ -215,7 +217,7 @@ impl Shard {
     pub fn spawn_copy(
         &self,
         unit: &Arc<Unit>,
-        CopyRequest { copy, targets, abort, charge }: CopyRequest,
+        CopyRequest { copy, targets, owner, abort, charge }: CopyRequest,
         inbox: &Rc<Inbox>,
         tag: TaskTag,
         entry: TaskStamp,
@@ -258,6 +260,8 @@ impl Shard {
                 shard: shard.index,
                 stall_detector: &shard.service.stall_detector,
                 unit: &unit,
+                owner: owner.as_deref(),
+                abort: &abort,
                 entry,
                 chunk_bytes: charge.bytes() as u64,
                 check_alive: &check_alive,

@@ -54,6 +54,8 @@ checks! {
     StoredBarriers,
     /// A change is refused if its host may have sent it before its LUN was mapped or became writable.
     Mapping,
+    /// A copy's write to another LU obeys the barriers of the LU that the copy was sent to, also after a move.
+    AddressedLu,
 }
 
 #[cfg(feature = "simulation")]

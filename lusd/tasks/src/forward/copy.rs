@@ -84,13 +84,13 @@ impl RemoteLu {
         kind: BlockCommand,
         command: Command,
     ) -> Result<ControlFlow<StepOutcome, Bytes>, Failure> {
-        let is_read = command.reads > 0;
-        let Some(step) = self.abort.begin(!is_read) else { return Err(Failure::Aborted) };
+        let modifies = matches!(kind, BlockCommand::Write | BlockCommand::WriteZeroes);
+        let Some(step) = self.abort.begin(modifies) else { return Err(Failure::Aborted) };
         let wanted = command.reads as usize;
         let forwarded = ForwardedCommand {
             unit: unit.clone(),
             command,
-            is_repeatable: is_read,
+            is_repeatable: !modifies,
             proof: Proof::acknowledged(self.abort.acknowledged()),
             arrival: self.arrival,
             arrived: self.abort.acknowledged(),
@@ -172,6 +172,7 @@ impl RemoteLu {
                 }
                 return Ok(StepOutcome::Done(Bytes::new()));
             }
+            Primitive::Flush => (BlockCommand::Flush, self.command(unit, BlockCommand::Flush, 0, 0)),
             _ => unreachable!("not a copy step: {step:?}"),
         };
         Ok(match self.execute(unit, kind, command).await? {

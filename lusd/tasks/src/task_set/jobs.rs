@@ -188,7 +188,13 @@ pub(super) fn start_copy(
     let (targets, record) = (copy.targets.iter().map(find).collect(), copy.record.clone());
     cx.shard.spawn_copy(
         unit,
-        CopyRequest { copy, targets, abort: abort.clone(), charge },
+        CopyRequest {
+            copy,
+            targets,
+            owner: remote(lun, task.arrival(), &abort),
+            abort: abort.clone(),
+            charge,
+        },
         cx.inbox,
         tag,
         stamp,

@@ -82,6 +82,7 @@ fn end_of(task: &Task, Operation { offset, writes, .. }: Operation, outcome: Out
         Outcome::Reserved(Reply::Answer(Ok(()))) => return End::Good(Bytes::new()),
         Outcome::Data(data) | Outcome::Reserved(Reply::Report(data)) => return End::Data(data),
         Outcome::Aborted => return End::Cleared,
+        Outcome::Moved => return Refusal::Moved.into(),
         Outcome::Late => return Refusal::Late.into(),
         Outcome::Reserved(Reply::Busy) => return Refusal::ReservationQueue.into(),
         Outcome::Reserved(Reply::Answer(Err(lusd_scsi::Refusal::Conflict))) => {

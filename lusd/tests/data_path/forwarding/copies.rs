@@ -8,14 +8,14 @@ use lusd::data_path::Limits;
 use lusd_block::backend::ram::RamStore;
 use lusd_block::lu::Unit;
 use lusd_block::stale::limits::PEER_RELEASE_TIMEOUT;
-use lusd_scsi::AccessState;
+use lusd_scsi::{AccessState, Range};
 use lusd_tasks::view::TargetView;
 
 use super::{Cluster, fail_over_after, write};
 use crate::clock;
 use crate::copy::copy;
 use crate::gateway::{HOST, OTHER_HOST, TARGET, limits, lun, until};
-use crate::initiator::{Command, Disconnect, Initiator, pattern, tmf};
+use crate::initiator::{Answer, Command, Disconnect, Initiator, pattern, tmf};
 use crate::reservations::{
     CLEAR, EXCLUSIVE_ACCESS, PREEMPT_AND_ABORT, REGISTER, REGISTRANTS_ONLY, RESERVE, pr_out,
 };
@@ -310,6 +310,73 @@ fn destination_reset_between_chunks_aborts_the_copy() {
     while other.run(&Command::read(0, 8)).good().data != pattern(1, 4096) {}
     assert_eq!(other.tmf(tmf::LOGICAL_UNIT_RESET, 0), 0);
     assert_eq!(host.answer(tag).code(), FAILED);
+}
+
+/// Disk 0 moves to daemon 2 while a copy that was sent to it waits to write to a third disk, which
+/// daemon `owner` has. `meanwhile` runs after the move. Returns the copy's answer, and whether it has written.
+fn copy_across_move(
+    (host_at, owner): (usize, usize),
+    source: u16,
+    meanwhile: impl FnOnce(&mut Initiator, &mut Initiator),
+) -> (Answer, bool) {
+    let mut cluster = Cluster::start(&limits());
+    let disks = [cluster.units.clone(), cluster.add_disk(1), cluster.add_disk(owner)];
+    let mut host = cluster.gateways[host_at].session();
+    let mut other = cluster.gateways[2].session_of(OTHER_HOST, "");
+    host.run(&write(0, 1).on(source)).good();
+    let (gateway, destination) = (&cluster.gateways[owner], &disks[2][owner]);
+    let blocks = [Range { offset: 4096, len: 4096 }];
+    let lock = destination.gate.enter_exclusive(
+        0,
+        &blocks,
+        &Arc::default(),
+        &gateway.service.tasks.block.stall_detector,
+    );
+    let tag = host.submit(&copy(&[&disks[usize::from(source)][0], destination], &[(8, 0, 8)]));
+    host.assert_stays_quiet();
+    clock::pass(5 * clock::STEP);
+    std::thread::scope(|scope| {
+        let handover = clock::spawn_scoped(scope, || cluster.hand_over(0, 2));
+        until("the disk has moved", || handover.is_finished());
+    });
+    other.clear_attentions(0);
+    meanwhile(&mut host, &mut other);
+    let _ = destination.gate.leave(lock.unwrap());
+    let answer = host.answer(tag);
+    clock::pass(20 * clock::STEP);
+    (answer, other.run(&Command::read(8, 8).on(2)).good().data == pattern(1, 4096))
+}
+
+#[test]
+fn barrier_at_the_next_owner_ends_a_copy() {
+    let reset =
+        |_: &mut Initiator, other: &mut Initiator| assert_eq!(other.tmf(tmf::LOGICAL_UNIT_RESET, 0), 0);
+    let preempt = |host: &mut Initiator, other: &mut Initiator| {
+        host.clear_attentions(0);
+        host.run(&pr_out(REGISTER, 0, 0, 1)).good();
+        other.run(&pr_out(REGISTER, 0, 0, 2)).good();
+        other.run(&pr_out(PREEMPT_AND_ABORT, REGISTRANTS_ONLY, 2, 1)).good();
+    };
+    for daemons in [(0, 0), (0, 1), (1, 0), (1, 2)] {
+        for source in [0, 1] {
+            for barrier in [reset, preempt] {
+                let (answer, has_written) = copy_across_move(daemons, source, barrier);
+                assert!(answer.status != 0 && !has_written, "{daemons:?}, from disk {source}");
+            }
+        }
+    }
+}
+
+#[test]
+fn copy_whose_lu_has_moved_continues_locally_and_is_otherwise_repeated_if_that_is_safe() {
+    for host_at in [0, 1] {
+        let (answer, has_written) = copy_across_move((host_at, 0), 0, |_, _| {});
+        assert_eq!((answer.status, has_written), (0, true));
+        for (source, code) in [(0, (6, 0x2a, 6)), (2, (0x0a, 0, 0))] {
+            let (answer, has_written) = copy_across_move((host_at, 1), source, |_, _| {});
+            assert_eq!((answer.code(), has_written), (code, false));
+        }
+    }
 }
 
 /// The destination's owner is alive, but never completes the write.

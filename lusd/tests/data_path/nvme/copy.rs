@@ -202,6 +202,21 @@ fn preemption_ends_a_copy_although_its_host_may_still_write() {
 }
 
 #[test]
+fn preemption_at_the_next_owner_ends_a_copy() {
+    for daemon in [OWNER, FORWARDER] {
+        let status = interrupt(daemon, |fabric, host, _| {
+            fabric.cluster.hand_over(OWNER, SOURCE_OWNER);
+            // This cluster has no records, so the registration has stayed behind.
+            host.good(register(0, 0, 0xa));
+            let mut winner = fabric.other_host(SOURCE_OWNER);
+            winner.good(register(0, 0, 0xb));
+            winner.good(acquire(WRITE_EXCLUSIVE | PREEMPT_AND_ABORT, 0xb, 0xa));
+        });
+        assert_eq!(status >> 8, 3, "{status:x}");
+    }
+}
+
+#[test]
 fn loss_of_access_ends_a_copy_although_the_access_is_back() {
     let read_only = |target: &mut TargetView| {
         target.host_luns.insert(HOST.to_owned(), target.luns.clone());

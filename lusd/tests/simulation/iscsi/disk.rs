@@ -3,13 +3,15 @@
 //! Hosts write the first [`EXTENTS`] extents. Every later extent holds its own index, so a copy that reads there writes
 //! a number of its own, like any other write.
 
+use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
-use lusd_block::backend::{Backend, BackendFuture, Primitive, Submitted};
+use lusd_block::backend::{Backend, BackendFuture, Preparation, Primitive, Submitted};
 use lusd_block::shard::ShardContext;
+use tokio::task;
 use tokio::time::sleep;
 
 use crate::sim::{Sim, lock};
@@ -25,6 +27,8 @@ pub(super) struct Step {
     pub(super) number: u64,
     /// Empty for a read.
     pub(super) written: Range<usize>,
+    /// When the write was announced with [`Backend::prepare_write`], or else when it started.
+    pub(super) prepared: Duration,
     pub(super) started: Duration,
     pub(super) landed: Duration,
 }
@@ -39,6 +43,16 @@ pub(super) struct Disk {
     pub(super) busy_until: Duration,
     pub(super) numbers: [u64; EXTENTS],
     pub(super) steps: Vec<Step>,
+    /// When each task has announced its write.
+    pub(super) preparations: HashMap<task::Id, Duration>,
+}
+
+struct PreparedWrite(Arc<Mutex<Disk>>, task::Id);
+
+impl Drop for PreparedWrite {
+    fn drop(&mut self) {
+        lock(&self.0).preparations.remove(&self.1);
+    }
 }
 
 /// One owner's access to the disk.
@@ -63,6 +77,7 @@ impl Backend for Image {
         };
         let extents = offset as usize / EXTENT_BYTES..(offset as usize + length) / EXTENT_BYTES;
         let (Self { sim, lu, disk, epoch }, shard, started) = (self.clone(), shard.clone(), self.sim.now());
+        let prepared = lock(&disk).preparations.get(&task::id()).copied().unwrap_or(started);
         let delay = lock(&disk).next_delay.take_if(|_| written.is_some()).unwrap_or_else(|| sim.ms(1..=8));
         if written.is_some() {
             let mut disk = lock(&disk);
@@ -75,7 +90,13 @@ impl Backend for Image {
             let Some(number) = written else {
                 if extents.start >= EXTENTS {
                     sim.note(|| format!("disk {lu}: #{} has read for {delay:?}", extents.start));
-                    disk.steps.push(Step { number: extents.start as u64, written: 0..0, started, landed });
+                    disk.steps.push(Step {
+                        number: extents.start as u64,
+                        written: 0..0,
+                        prepared,
+                        started,
+                        landed,
+                    });
                 }
                 let numbers = extents.map(|at| disk.numbers.get(at).copied().unwrap_or(at as u64));
                 let data = numbers.map(|it| it.to_be_bytes().repeat(EXTENT_BYTES / 8));
@@ -85,7 +106,7 @@ impl Backend for Image {
             if disk.epoch == epoch {
                 sim.note(|| format!("disk {lu}: #{number} lands after {delay:?}"));
                 disk.numbers[extents.clone()].fill(number);
-                disk.steps.push(Step { number, written: extents, started, landed });
+                disk.steps.push(Step { number, written: extents, prepared, started, landed });
             }
             Bytes::new()
         });
@@ -93,6 +114,11 @@ impl Backend for Image {
             shard.complete_reads(vec![(token, executed.await.unwrap())].drain(..));
         });
         Submitted::Pending
+    }
+
+    fn prepare_write(&self) -> Option<Preparation> {
+        lock(&self.disk).preparations.insert(task::id(), self.sim.now());
+        Some(Box::new(PreparedWrite(self.disk.clone(), task::id())))
     }
 
     fn extents(&self, _: u64, _: u64) -> BackendFuture<Vec<(u64, u64)>> {

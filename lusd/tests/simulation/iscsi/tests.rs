@@ -86,7 +86,7 @@ fn search(check: Check, seeds: u64) -> (Kind, Vec<Plan>) {
     let faults = || scenarios().chain((0..seeds).map(Plan::Faults)).collect();
     match check {
         Check::Alone => (Kind::NeedlessRefusal, faults()),
-        Check::ForwardedArrival | Check::StoredBarriers | Check::Mapping => {
+        Check::ForwardedArrival | Check::StoredBarriers | Check::Mapping | Check::AddressedLu => {
             (Kind::Barrier, (0..seeds).map(Plan::Barriers).collect())
         }
         _ => (Kind::History, faults()),

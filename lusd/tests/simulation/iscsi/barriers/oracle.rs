@@ -53,9 +53,9 @@ impl Barrier {
     /// Returns true if `step` of `command`, on `lu`, must not start after this barrier.
     fn ends(&self, command: &Sent, lu: usize, step: &Step) -> bool {
         let (is_on_lu, is_write) = (self.lus.contains(&lu), !step.written.is_empty());
-        // An abort of a copy ends its steps on other LUs too.
-        let is_aborted =
-            (is_on_lu || self.lus.contains(&command.lu)) && command.accepted.min(step.started) < self.begun;
+        // An abort of a copy ends its writes to other LUs too.
+        let is_aborted = (is_on_lu || is_write && self.lus.contains(&command.lu))
+            && command.accepted.min(step.started) < self.begun;
         match &self.event {
             Event::Reset { by, read_only, .. } => {
                 is_aborted && (*by == command.session || *read_only != Some(lu))
@@ -114,7 +114,9 @@ impl Oracle<'_> {
         for barrier in self.barriers.iter().filter(|barrier| barrier.ends(command, lu, step)) {
             let Some(completed) = barrier.completed else { continue };
             let after = || format!("{:?} on {:?}, complete at {completed:?}", barrier.event, barrier.lus);
-            if step.started > completed {
+            // A copy locks the blocks of another LU before it asks this one's owner, whose answer takes time.
+            let started = if barrier.lus.contains(&lu) { step.started } else { step.prepared };
+            if started > completed {
                 self.report(
                     Kind::Barrier,
                     step.started,

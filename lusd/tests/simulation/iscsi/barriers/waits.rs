@@ -29,6 +29,8 @@ pub(super) enum Wait {
     SlowPeerLink,
     StalledShard,
     Move,
+    /// Copies wait under a limit of their destination, while the LU that they were sent to moves.
+    MovedCopies,
     Release,
     Failover,
     Snapshot,
@@ -36,7 +38,7 @@ pub(super) enum Wait {
 
 impl Wait {
     /// The waits at which a barrier most often finds a command are listed twice.
-    pub(super) const ALL: [Self; 17] = [
+    pub(super) const ALL: [Self; 18] = [
         Self::DiskLimit,
         Self::OtherDiskLimit,
         Self::HostLimit,
@@ -51,6 +53,7 @@ impl Wait {
         Self::SlowPeerLink,
         Self::StalledShard,
         Self::Move,
+        Self::MovedCopies,
         Self::Release,
         Self::Failover,
         Self::Snapshot,
@@ -107,6 +110,24 @@ impl Workload {
             }
             Wait::Move => {
                 self.spawn(sim.ms(0..=5), async move |it| it.cluster.move_held(lu, None, time / 2).await)
+            }
+            Wait::MovedCopies => {
+                let to = self.lu(1 - aim.lun);
+                cluster.limit(to, rate);
+                for _ in 0..sim.number(1..=3) {
+                    self.send_once(
+                        VICTIM,
+                        aim.path,
+                        aim.lun,
+                        Request::Copy { from: lu, to, extents: 0..EXTENTS },
+                    );
+                }
+                sleep(sim.ms(10..=300)).await;
+                match sim.index(4) {
+                    0 => cluster.hand_over(lu, None).await,
+                    1 => cluster.fail_over(lu).await,
+                    _ => cluster.move_held(lu, None, sim.ms(1..=100)).await,
+                }
             }
             Wait::Release => {
                 self.spawn(sim.ms(0..=300), async move |it| it.cluster.hand_over(lu, None).await)

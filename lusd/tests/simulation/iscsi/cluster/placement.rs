@@ -202,6 +202,10 @@ impl Cluster {
         let contents = async {
             let _held = if is_group { Some(unit.gate.barrier().await?) } else { None };
             unit.uses.record_snapshot(Instant::now().into_std());
+            let begun = self.sim.now();
+            while lock(disk).preparations.values().any(|prepared| *prepared <= begun) {
+                sleep(Duration::from_millis(1)).await;
+            }
             let flush =
                 if is_group { Duration::ZERO } else { lock(disk).busy_until.saturating_sub(self.sim.now()) };
             sleep(flush + duration).await;
