@@ -2,12 +2,14 @@
 //!
 //! Memory is charged before data is received or read, and released when its last byte has been written or sent.
 //! Immediate and unsolicited data must be charged as soon as the command arrives. Data solicited by R2T and read
-//! buffers can wait, so they have a lower limit.
+//! buffers can wait, so they have a lower limit. The unsolicited data of writes that wait for their buffer is the
+//! *backlog*. It has limits of its own, so that a deep queue takes nothing from the commands that can run.
 //!
 //! Usage is accounted per Ceph pool, because an unresponsive pool may hold on to its buffers for hours. The limits are:
 //! - Each pool, across the daemon: `DEFERRABLE_RATIO` or `IMMEDIATE_RATIO` times the memory that remains free. However
 //!   many pools hang, some memory is left for the next one.
 //! - Each pool, per connection: `lus_connection_memory`. A hung pool takes nothing from the host's LUs in other pools.
+//! - The backlog: `lus_connection_memory` again, and across the daemon `BACKLOG_EIGHTHS` of what its pool could get.
 //! - Each unresponsive LU: half of the daemon's limit, a quarter of the connection's, and no access to the reserve.
 //!   Other LUs in its pool keep working.
 //!
@@ -39,6 +41,9 @@ const DEFERRABLE_RATIO: usize = 3;
 /// For allocations that cannot wait (immediate and unsolicited data), the LUs of one Ceph pool may use at most this
 /// multiple of the buffer memory that remains free. A single pool thus gets seven eighths of the daemon's budget.
 const IMMEDIATE_RATIO: usize = 7;
+/// A Ceph pool's backlog may take this many eighths of the memory that other pools leave. Buffers may take six, so the
+/// backlog can always drain.
+const BACKLOG_EIGHTHS: usize = 5;
 
 /// A memory shortage is reported once this many consecutive checks, one per second, have found failed allocations.
 /// Anything shorter is a burst, or a hung Ceph pool whose LUs are not yet marked unresponsive.
@@ -46,7 +51,7 @@ const SHORTAGE_CHECKS: u32 = 5;
 
 /// Returns how much of a connection's memory `limit` may be used by allocations that can wait (read buffers and R2T
 /// data).
-pub const fn deferrable_limit(limit: usize) -> usize {
+const fn deferrable_limit(limit: usize) -> usize {
     limit / 4 * 3
 }
 
@@ -71,6 +76,8 @@ pub type PoolId = Option<i64>;
 struct PoolMemory {
     /// Bytes in use, excluding the buffers of slow operations, which count only against the daemon's budget.
     used: AtomicUsize,
+    /// The part of `used` that is backlog.
+    backlog: AtomicUsize,
     reserve_taken: AtomicBool,
     waiting: AtomicUsize,
     freed: Notify,
@@ -180,6 +187,7 @@ impl ConnectionMemory {
             limit,
             used: AtomicUsize::new(0),
             aside: AtomicUsize::new(0),
+            backlog: AtomicUsize::new(0),
             refused: AtomicBool::new(false),
         };
         let mut shares = self.shares.borrow_mut();
@@ -224,6 +232,8 @@ pub struct Share {
     used: AtomicUsize,
     /// Bytes held by slow operations. These are not included in `used`, and do not count against the Ceph pool's limit.
     aside: AtomicUsize,
+    /// Bytes of backlog. These are not included in `used`.
+    backlog: AtomicUsize,
     /// Set when a buffer allocation fails for this connection and Ceph pool.
     refused: AtomicBool,
 }
@@ -232,42 +242,85 @@ impl Share {
     /// Reserves `bytes` of buffer memory for data that cannot wait (immediate or unsolicited data). Returns `None` if
     /// that would exceed a limit.
     pub fn try_charge(self: &Arc<Self>, bytes: usize) -> Option<Charge> {
-        self.try_charge_to(bytes, self.limit, IMMEDIATE_RATIO)
+        self.try_charge_to(Account::Buffer, bytes, self.limit, IMMEDIATE_RATIO)
     }
 
     /// Reserves `bytes` of buffer memory for a read or R2T data, which can wait. Returns `None` if less than a quarter
     /// of the connection's limit, or of the memory available to the Ceph pool, would remain free.
     pub fn try_charge_deferrable(self: &Arc<Self>, bytes: usize) -> Option<Charge> {
-        self.try_charge_to(bytes, deferrable_limit(self.limit), DEFERRABLE_RATIO)
+        self.try_charge_to(Account::Buffer, bytes, deferrable_limit(self.limit), DEFERRABLE_RATIO)
     }
 
     /// Reserves `bytes` of buffer memory for an LU whose RADOS I/O hangs, under stricter limits that leave memory for
     /// other LUs.
     #[cold]
     pub fn try_charge_unresponsive(self: &Arc<Self>, bytes: usize) -> Option<Charge> {
+        self.try_charge_to(Account::Buffer, bytes, self.unresponsive_limit(bytes)?, DEFERRABLE_RATIO)
+    }
+
+    /// Returns the connection's limit for an unresponsive LU, unless the daemon cannot spare `bytes` for one.
+    fn unresponsive_limit(&self, bytes: usize) -> Option<usize> {
         if self.daemon.used().saturating_add(bytes) > self.daemon.limit / 2 {
             self.refused.store(true, SeqCst);
             return None;
         }
-        self.try_charge_to(bytes, self.limit / 4, DEFERRABLE_RATIO)
+        Some(self.limit / 4)
+    }
+
+    /// Reserves `bytes` for the unsolicited data of a write that waits for its buffer. For an unresponsive LU, backlog
+    /// and buffers share one limit.
+    #[cold]
+    pub fn try_charge_backlog(self: &Arc<Self>, bytes: usize, is_unresponsive: bool) -> Option<Charge> {
+        if bytes == 0 {
+            return Some(Charge { share: self.clone(), bytes, reserve: false, account: Account::Backlog });
+        }
+        let limit = if is_unresponsive {
+            self.unresponsive_limit(bytes)?.saturating_sub(self.used.load(SeqCst))
+        } else {
+            self.limit
+        };
+        let available = (self.daemon.limit + self.pool.used.load(SeqCst)).saturating_sub(self.daemon.used());
+        if self.pool.backlog.load(SeqCst).saturating_add(bytes) > available / 8 * BACKLOG_EIGHTHS {
+            self.refused.store(true, SeqCst);
+            self.daemon.refused.store(true, SeqCst);
+            return None;
+        }
+        let charge = self.try_charge_to(Account::Backlog, bytes, limit, IMMEDIATE_RATIO)?;
+        self.pool.backlog.fetch_add(bytes, SeqCst);
+        Some(charge)
     }
 
     #[inline]
-    fn try_charge_to(self: &Arc<Self>, bytes: usize, limit: usize, times: usize) -> Option<Charge> {
-        if !DataMemory::take(&self.used, limit, bytes) {
+    fn counter(&self, account: Account) -> &AtomicUsize {
+        match account {
+            Account::Buffer => &self.used,
+            Account::Backlog => &self.backlog,
+            Account::Aside => &self.aside,
+        }
+    }
+
+    #[inline]
+    fn try_charge_to(
+        self: &Arc<Self>,
+        account: Account,
+        bytes: usize,
+        limit: usize,
+        times: usize,
+    ) -> Option<Charge> {
+        if !DataMemory::take(self.counter(account), limit, bytes) {
             self.refused.store(true, SeqCst);
             return None;
         }
         let daemon = &self.daemon;
         if !daemon.may_have(&self.pool, bytes, times) || !DataMemory::take(&daemon.used, daemon.limit, bytes)
         {
-            self.used.fetch_sub(bytes, SeqCst);
+            self.counter(account).fetch_sub(bytes, SeqCst);
             self.refused.store(true, SeqCst);
             daemon.refused.store(true, SeqCst);
             return None;
         }
         self.pool.used.fetch_add(bytes, SeqCst);
-        Some(Charge { share: self.clone(), bytes, reserve: false, aside: false })
+        Some(Charge { share: self.clone(), bytes, reserve: false, account })
     }
 
     /// Takes `bytes`, at most [`RESERVE_BYTES`], from the emergency buffer memory that is kept for each Ceph pool to
@@ -281,10 +334,11 @@ impl Share {
         for used in [&self.used, &self.pool.used, &self.daemon.used] {
             used.fetch_add(bytes, SeqCst);
         }
-        Some(Charge { share: self.clone(), bytes, reserve: true, aside: false })
+        Some(Charge { share: self.clone(), bytes, reserve: true, account: Account::Buffer })
     }
 
-    fn is_tight(&self) -> bool {
+    /// Returns true if the Ceph pool is over the daemon's limit for allocations that can wait.
+    pub fn is_tight(&self) -> bool {
         !self.daemon.may_have(&self.pool, 0, DEFERRABLE_RATIO)
     }
 
@@ -301,7 +355,15 @@ pub struct Charge {
     share: Arc<Share>,
     bytes: usize,
     reserve: bool,
-    aside: bool,
+    account: Account,
+}
+
+/// The counter of its [`Share`] that includes a charge.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Account {
+    Buffer,
+    Backlog,
+    Aside,
 }
 
 impl Charge {
@@ -315,10 +377,16 @@ impl Charge {
         self.bytes
     }
 
+    /// Returns true for the result of [`Share::try_charge_backlog`].
+    #[inline]
+    pub fn is_backlog(&self) -> bool {
+        self.account == Account::Backlog
+    }
+
     /// Merges two reservations of buffer memory that were made for the same connection and Ceph pool.
     pub fn join(mut self, mut other: Self) -> Self {
         assert!(Arc::ptr_eq(&self.share, &other.share), "cannot merge charges of different shares");
-        assert!(!self.aside && !other.aside, "cannot merge a charge that is set aside");
+        assert!(self.account == other.account, "cannot merge charges of different accounts");
         self.bytes += std::mem::take(&mut other.bytes);
         self.reserve |= std::mem::take(&mut other.reserve);
         self
@@ -328,10 +396,10 @@ impl Charge {
     /// nothing if the total memory exempted in this way would exceed the connection's limit.
     pub fn set_aside(&mut self) {
         let share = &self.share;
-        if self.aside || !DataMemory::take(&share.aside, share.limit, self.bytes) {
+        if self.account != Account::Buffer || !DataMemory::take(&share.aside, share.limit, self.bytes) {
             return;
         }
-        self.aside = true;
+        self.account = Account::Aside;
         share.used.fetch_sub(self.bytes, SeqCst);
         share.pool.used.fetch_sub(self.bytes, SeqCst);
         if std::mem::take(&mut self.reserve) {
@@ -349,10 +417,11 @@ impl Charge {
 impl Drop for Charge {
     fn drop(&mut self) {
         let share = &self.share;
-        if self.aside {
-            share.aside.fetch_sub(self.bytes, SeqCst);
-        } else {
-            share.used.fetch_sub(self.bytes, SeqCst);
+        share.counter(self.account).fetch_sub(self.bytes, SeqCst);
+        if self.is_backlog() {
+            share.pool.backlog.fetch_sub(self.bytes, SeqCst);
+        }
+        if self.account != Account::Aside {
             share.pool.used.fetch_sub(self.bytes, SeqCst);
         }
         share.daemon.used.fetch_sub(self.bytes, SeqCst);
@@ -469,6 +538,20 @@ mod tests {
         assert!(share.try_charge_unresponsive(1).is_none(), "half of the daemon's memory is in use");
         drop((first, second, many));
         let left = [&share.used, &share.aside, &share.pool.used, &daemon.used].map(|used| used.load(SeqCst));
+        assert_eq!(left, [0; 4]);
+    }
+
+    #[test]
+    fn backlog_is_bounded_and_leaves_room_for_buffers() {
+        let daemon = DataMemory::new(800);
+        let (a, b) = (share(&daemon, 400, POOL), share(&daemon, 400, POOL));
+        assert!(a.try_charge_backlog(101, true).is_none(), "a quarter for an unresponsive LU");
+        let first = a.try_charge_backlog(400, false).unwrap();
+        assert!(a.try_charge_backlog(1, false).is_none(), "the connection's bound");
+        let second = b.try_charge_backlog(100, false).unwrap();
+        assert!(b.try_charge_backlog(1, false).is_none(), "the daemon's bound");
+        drop((a.try_charge_deferrable(100).unwrap(), first, second));
+        let left = [&a.backlog, &a.pool.backlog, &a.pool.used, &daemon.used].map(|used| used.load(SeqCst));
         assert_eq!(left, [0; 4]);
     }
 

@@ -267,7 +267,9 @@ impl Initiator {
             data: BytesMut::new(),
         }));
         let len = write_data.len() as u32;
-        let burst = len.min(self.params.first_burst_length);
+        let awaits_r2t =
+            len > SMALL_WRITE_BYTES && self.outstanding_write_bytes() > DEEP_QUEUE_BYTES + len as usize;
+        let burst = if awaits_r2t { 0 } else { len.min(self.params.first_burst_length) };
         let most = if self.params.immediate_data { self.params.max_send_data_segment_length } else { 0 };
         let immediate = burst.min(most);
         let follows = if self.params.initial_r2t { 0 } else { burst - immediate };
@@ -292,6 +294,13 @@ impl Initiator {
             self.send_data(lun, &write_data, tag, RESERVED_TAG, immediate, follows);
         }
         tag
+    }
+
+    fn outstanding_write_bytes(&self) -> usize {
+        self.slots
+            .iter()
+            .map(|(_, slot)| if let Slot::Command(task) = slot { task.write_data.len() } else { 0 })
+            .sum()
     }
 
     /// Queues a task management function. `task` is the tag of the referenced command. Returns the function's own tag,
@@ -609,6 +618,11 @@ fn slot_of(tag: u32) -> usize {
 
 /// Burst length offered at login, in bytes. This is the protocol maximum, so the target's own limits apply.
 const BURST_LENGTH: u32 = DATA_SEGMENT_LENGTH_MAX;
+/// A write behind more than this many bytes of writes sends no unsolicited data, so it can wait at the target without
+/// memory. The queue hides the round trip of its R2T.
+const DEEP_QUEUE_BYTES: usize = 2 << 20;
+/// A write of up to this many bytes is exempt from that rule.
+const SMALL_WRITE_BYTES: u32 = 64 << 10;
 
 #[cfg(test)]
 mod tests;

@@ -169,7 +169,7 @@ pub enum DataOut {
     Hold {
         /// Number of bytes that the command needs, as for `Receive`.
         len: u32,
-        /// Receive buffer, as for `Receive`.
+        /// Empty buffer for the unsolicited data. The transport enlarges it when it solicits the rest.
         buf: BytesMut,
     },
 }

@@ -158,7 +158,7 @@ pub const OPTIONS: &[OptionSpec] = &[
         "lus_connection_memory",
         Kind::Bytes(8 * MI, 1 << 40),
         "32M",
-        "maximum I/O buffer memory that one connection may use for the disks of one Ceph pool",
+        "maximum I/O buffer memory that one connection may use for the disks of one Ceph pool; as much again holds the unsolicited data of waiting writes",
     ),
     row(
         "lus_connections_max",

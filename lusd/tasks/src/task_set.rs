@@ -132,6 +132,8 @@ impl Tasks {
                 }
                 self.begin_round(cx);
                 self.outcomes(cx)?;
+                // Waiting tasks get the memory that has just been freed before new commands do.
+                self.charge_waiting(cx);
             }
             Event::Command(ref command) => return Ok(self.command(command, cx)),
             Event::DataOut { tag, data } => self.data_out(tag, data, cx),
@@ -199,7 +201,6 @@ impl Tasks {
             self.supervise_forwarded(cx);
         }
         self.qos.grow_window(&self.luns, &self.table, cx);
-        self.charge_waiting(cx);
         self.complete_management(cx.proto);
         if let Some(tag) = self.table.pausing
             && let Some((task, _)) = self.table.take(tag)

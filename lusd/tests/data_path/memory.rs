@@ -160,7 +160,7 @@ fn target_keeps_reading_data_out_for_earlier_writes_while_later_commands_wait_fo
     gateway.wait_memory_freed();
 }
 
-/// Unsolicited data needs a buffer immediately, so such a write cannot wait for memory.
+/// Two writes get the connection's memory, and the third waits. The daemon has none for further unsolicited data.
 #[test]
 fn write_with_unsolicited_data_gets_task_set_full_if_no_buffer_memory_is_free() {
     let (gateway, _) = Gateway::with_ram(memory_limits(256 * KIB, 128 * KIB), 1);
@@ -170,8 +170,8 @@ fn write_with_unsolicited_data_gets_task_set_full_if_no_buffer_memory_is_free() 
         unsolicited: 64 * KIB - 512,
         ..Command::write(i * 128, &pattern(i, 64 * KIB))
     };
-    let tags: Vec<_> = (0..2).map(|i| host.submit_without_unsolicited(&write(i))).collect();
-    for i in 2..4 {
+    let tags: Vec<_> = (0..3).map(|i| host.submit_without_unsolicited(&write(i))).collect();
+    for i in 3..5 {
         let refused = host.submit(&write(i));
         assert_eq!(host.answer(refused).status, TASK_SET_FULL);
     }
@@ -179,12 +179,12 @@ fn write_with_unsolicited_data_gets_task_set_full_if_no_buffer_memory_is_free() 
         host.send_unsolicited(tag, &write(i as u32));
         host.answer(tag).good();
     }
-    host.run(&write(2)).good();
-    for i in 0..3 {
+    host.run(&write(3)).good();
+    for i in 0..4 {
         assert!(host.run(&Command::read(i * 128, 128)).good().data == pattern(i, 64 * KIB));
     }
     assert!(
-        host.run(&Command::read(3 * 128, 128)).good().data == vec![0; 64 * KIB],
+        host.run(&Command::read(4 * 128, 128)).good().data == vec![0; 64 * KIB],
         "the refused write has no effect"
     );
     gateway.wait_memory_freed();

@@ -48,7 +48,10 @@ impl Connection {
 
     /// Starts the Data-Out transfer for the command in the current PDU. `current` must still refer to that command.
     pub(super) fn start_transfer(&mut self, tag: TaskTag, len: u32, buf: BytesMut, held: bool) {
-        assert!(buf.is_empty() && buf.capacity() >= len as usize, "the buffer of {tag:?} does not fit");
+        assert!(
+            buf.is_empty() && (held || buf.capacity() >= len as usize),
+            "the buffer of {tag:?} does not fit"
+        );
         let immediate = self.current_bhs.data_segment_length();
         let params = &self.params;
         let task = self.session.tasks.expect(tag);
@@ -88,6 +91,7 @@ impl Connection {
         let now = self.now;
         let transfer = transfer(&mut self.session, tag);
         transfer.held = false;
+        transfer.buf.reserve((transfer.want as usize).saturating_sub(transfer.buf.len()));
         transfer.progress = now;
         // If immediate data is still arriving, `end_immediate_data` sends the R2Ts later.
         if !matches!(self.current, Current::Command(current) if current == tag) {

@@ -43,7 +43,9 @@ impl Transport for Queue {
         entry.stage = Stage::Receiving { wanted: len, held };
         if entry.transfer != Transfer::Complete {
             entry.buf = buf;
-            entry.buf.reserve(entry.sqe.data_len() as usize);
+            if entry.transfer != Transfer::NotStarted {
+                entry.buf.reserve(entry.sqe.data_len() as usize);
+            }
         } else if let Some(copy) = &mut entry.copy {
             entry.buf = buf;
             copy.take_data(&mut entry.buf);

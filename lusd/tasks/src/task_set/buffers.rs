@@ -4,16 +4,17 @@
 //! connection's input, never takes the reserve, and leaves memory for other LUs if its own is slow.
 
 use std::sync::Arc;
+use std::time::Instant;
 
-use lusd_block::memory::{Charge, PoolId, Share, deferrable_limit};
+use lusd_block::memory::{Charge, PoolId, Share};
 use lusd_sam::Transport;
-use lusd_scsi::MAX_TRANSFER_BYTES;
+use lusd_scsi::Status;
 use smallvec::SmallVec;
 
 use super::context::TaskContext;
 use super::slow_lus::queues_with;
 use super::state::Tasks;
-use super::task::{Halt, Intake, State, Task, Wait};
+use super::task::{End, Halt, Intake, State, Task, Wait};
 use crate::refusal::Refusal;
 
 /// Forwarded commands for a slow LU get further buffers only while they hold less than the connection's memory limit
@@ -21,6 +22,41 @@ use crate::refusal::Refusal;
 const SLOW_LU_MEMORY_DIVISOR: usize = 4;
 /// A buffer up to this size is exempt from that rule, so that a heartbeat does not wait behind large commands.
 const SMALL_BUFFER_BYTES: usize = 64 << 10;
+
+impl Task {
+    /// Returns the bytes of Data-Out that may arrive while the task waits for its buffer.
+    #[inline]
+    pub(super) fn unsolicited_bytes(&self) -> usize {
+        self.write_len.min(self.unsolicited_len) as usize
+    }
+
+    /// Returns true if a wait would save no memory.
+    #[inline]
+    fn lacks_only_unsolicited(&self) -> bool {
+        self.missing <= self.unsolicited_bytes()
+    }
+
+    /// Returns true if the task is for an unresponsive LU of this daemon.
+    #[inline]
+    fn hangs_here(&self) -> bool {
+        self.plan.is_some() && self.unit.slow_ops.is_unresponsive()
+    }
+
+    /// Returns true if the task waits for an unresponsive LU with memory that other commands lack.
+    pub(super) fn withholds_memory(&self) -> bool {
+        self.hangs_here() && self.charge.as_ref().is_some_and(|it| it.bytes() > 0 && it.share().is_tight())
+    }
+}
+
+/// Reserves all memory that a task lacks, within the limits for memory that cannot wait.
+#[inline]
+fn try_charge_now(task: &Task, share: &Arc<Share>) -> Option<Charge> {
+    if task.hangs_here() {
+        share.try_charge_unresponsive(task.missing)
+    } else {
+        share.try_charge(task.missing)
+    }
+}
 
 impl Tasks {
     /// Reserves all memory for a command with Data-Out if possible, and otherwise that for its unsolicited data.
@@ -30,39 +66,21 @@ impl Tasks {
         task: &mut Task,
         cx: &TaskContext<'_, impl Transport>,
     ) -> Result<(), Halt> {
-        let (all, at_once) = (task.missing, task.write_len.min(task.unsolicited_len) as usize);
         let share = cx.memory.of(task.unit.data_pool());
-        let charge = if task.plan.is_some() {
-            let is_unresponsive = task.unit.slow_ops.is_unresponsive();
-            let take = |bytes| {
-                if is_unresponsive { share.try_charge_unresponsive(bytes) } else { share.try_charge(bytes) }
-            };
-            let must_wait = at_once < all && (task.stamp.is_throttled || share.is_scarce());
-            if must_wait { None } else { take(all) }.or_else(|| take(at_once))
+        let whole = if task.lacks_only_unsolicited() {
+            try_charge_now(task, &share)
+        } else if task.stamp.is_throttled {
+            None
+        } else if task.plan.is_none() {
+            self.try_charge_rest(task, &share, cx)
+        } else if share.is_scarce() {
+            None
         } else {
-            let whole = if task.stamp.is_throttled { None } else { self.try_charge_rest(task, &share, cx) };
-            whole.or_else(|| self.try_charge_part(&share, at_once, all, cx))
+            try_charge_now(task, &share)
         };
+        let charge = whole.or_else(|| share.try_charge_backlog(task.unsolicited_bytes(), task.hangs_here()));
         task.add_charge(charge.ok_or_else(|| self.lack_of_memory(task, cx))?);
         Ok(())
-    }
-
-    /// Reserves memory for the unsolicited data of a forwarded write. Commands that have only a part of their buffer must
-    /// leave enough for one of them to finish.
-    fn try_charge_part(
-        &self,
-        share: &Arc<Share>,
-        part: usize,
-        all: usize,
-        cx: &TaskContext<'_, impl Transport>,
-    ) -> Option<Charge> {
-        let limit = cx.service.buffers.connection;
-        let partial_max = deferrable_limit(limit).saturating_sub(MAX_TRANSFER_BYTES as usize).max(limit / 4);
-        let partial = self.table.iter().filter(|(task, _)| task.plan.is_none() && task.missing > 0);
-        let charges = partial.filter_map(|(task, _)| task.charge.as_ref());
-        let held: usize =
-            charges.filter(|charge| Arc::ptr_eq(charge.share(), share)).map(Charge::bytes).sum();
-        if part < all && held + part > partial_max { None } else { share.try_charge(part) }
     }
 
     /// Decides whether a command without memory for its unsolicited data may pause the connection's input.
@@ -134,6 +152,28 @@ impl Tasks {
             >= cx.service.buffers.connection / SLOW_LU_MEMORY_DIVISOR
     }
 
+    /// Restarts the timeouts of the tasks that wait for memory behind `ended`, if it has succeeded. A queue that advances
+    /// is not stuck, however long it is. QoS limits keep their timeout, by which they shrink the command window.
+    #[cold]
+    pub(super) fn note_queue_progress(&mut self, ended: &Task, end: &End, now: Instant) {
+        let has_succeeded = match end {
+            End::Relayed(answer) => answer.status == Status::Good as u8,
+            end => matches!(end, End::Good(_)),
+        };
+        if !has_succeeded || self.qos.is_limited(&ended.unit) {
+            return;
+        }
+        for (task, state) in self.table.iter_mut() {
+            if matches!(state, State::Waiting(Wait::Memory, _))
+                && ended.command_sn.is_before(task.command_sn)
+                && task.unit.data_pool() == ended.unit.data_pool()
+                && (task.stamp.may_wait || self.nexus.peer.is_none())
+            {
+                task.stamp.arrived = now;
+            }
+        }
+    }
+
     /// Reserves memory for the tasks that wait for it, oldest first, and resumes them.
     #[inline]
     pub(super) fn charge_waiting(&mut self, cx: &mut TaskContext<'_, impl Transport>) {
@@ -156,6 +196,12 @@ impl Tasks {
                 .as_ref()
                 .map_or_else(|| cx.memory.of(task.unit.data_pool()).clone(), |it| it.share().clone());
             let more = match queue {
+                // A new write would get this memory too.
+                _ if task.lacks_only_unsolicited()
+                    && let Some(more) = try_charge_now(task, &share) =>
+                {
+                    Some(more)
+                }
                 Some(queue) if exhausted.contains(&queue) => None,
                 Some((_, false)) => {
                     self.try_charge_rest(task, &share, cx).or_else(|| share.try_reserve(task.missing))

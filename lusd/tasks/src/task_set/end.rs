@@ -61,6 +61,9 @@ impl Tasks {
     #[inline(always)]
     pub(super) fn finish(&mut self, task: &Task, end: End, cx: &mut TaskContext<'_, impl Transport>) {
         self.table.progress += 1;
+        if self.table.lacks_memory {
+            self.note_queue_progress(task, &end, cx.now);
+        }
         match end {
             End::Good(data_in) if self.nexus.peer.is_none() || !opcode::is_request_sense(&task.cdb) => {
                 let (status, transfer_length) = (Status::Good as u8, task.transfer_length());

@@ -295,11 +295,12 @@ impl Tasks {
             (task.data, task.intake) = (lusd_block::buffer::copied(data), Intake::Complete);
             return Ok(());
         }
-        let buf = lusd_block::buffer::with_capacity(len as usize);
-        cx.proto.accept(
-            tag,
-            if task.missing > 0 { DataOut::Hold { len, buf } } else { DataOut::Receive { len, buf } },
-        );
+        let data_out = if task.missing > 0 {
+            DataOut::Hold { len, buf: lusd_block::buffer::with_capacity(task.unsolicited_bytes()) }
+        } else {
+            DataOut::Receive { len, buf: lusd_block::buffer::with_capacity(len as usize) }
+        };
+        cx.proto.accept(tag, data_out);
         task.intake = Intake::Receiving;
         Ok(())
     }

@@ -63,6 +63,10 @@ impl TaskTable {
         self.slots.iter().flatten()
     }
 
+    pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = &mut (Task, State)> {
+        self.slots.iter_mut().flatten()
+    }
+
     /// Returns the tags of the tasks that `wanted` selects, in CmdSN order.
     pub(super) fn select(&self, wanted: impl Fn(&Task, &State) -> bool) -> Vec<TaskTag> {
         let selected = self.iter().filter(|(task, state)| wanted(task, state));

@@ -247,17 +247,21 @@ impl Task {
         self.missing = (self.write_len as usize + reads).saturating_sub(self.charged());
     }
 
+    /// Returns the memory of the task's buffer.
     #[inline]
     pub(super) fn charged(&self) -> usize {
-        self.charge.as_ref().map_or(0, Charge::bytes)
+        self.charge.as_ref().filter(|charge| !charge.is_backlog()).map_or(0, Charge::bytes)
     }
 
+    /// Adds memory. That for the buffer replaces the task's backlog.
     #[inline]
     pub(super) fn add_charge(&mut self, more: Charge) {
-        self.missing -= more.bytes();
+        if !more.is_backlog() {
+            self.missing -= more.bytes();
+        }
         self.charge = Some(match self.charge.take() {
-            Some(charge) => charge.join(more),
-            None => more,
+            Some(charge) if !charge.is_backlog() => charge.join(more),
+            _ => more,
         });
     }
 

@@ -89,3 +89,51 @@ fn forwarded_writes_get_busy_while_hung_writes_hold_their_connections_buffer_mem
     }
     cluster.end_hang(0);
 }
+
+/// The default limits, scaled down by 2. The writes hang until all have arrived.
+#[test]
+fn full_window_of_large_writes_waits_for_memory_at_the_owner_and_at_a_forwarder() {
+    const BURST: usize = 128 << 10;
+    let limits = limits().with(|limits| limits.buffers.connection = 128 * BURST);
+    for daemon in [0, 1] {
+        let cluster = Cluster::start(&limits);
+        let mut host = cluster.gateways[daemon].session_of(HOST, "FirstBurstLength=131072\0");
+        let data = pattern(1, 2 * BURST);
+        // Every fourth write has only unsolicited data.
+        let part = |i: u32| &data[..if i % 4 == 3 { BURST } else { 2 * BURST }];
+        cluster.hang.begin(0..u64::MAX);
+        let paused = clock::pause();
+        let writes =
+            Vec::from_iter((0..128).map(|i| host.submit(&Command::write(i * 512, part(i)).immediate(BURST))));
+        host.assert_quiet();
+        drop(paused);
+        assert!(cluster.gateways[daemon].service.tasks.memory.used() > limits.buffers.connection);
+        cluster.end_hang(0);
+        for write in writes {
+            host.answer(write).good();
+        }
+        for i in [0, 126, 127] {
+            assert!(host.run(&Command::read(i * 512, (part(i).len() / 512) as u16)).good().data == part(i));
+        }
+        cluster.gateways[daemon].wait_memory_freed();
+    }
+}
+
+#[test]
+fn write_waits_for_memory_beyond_the_timeout_while_older_ones_succeed() {
+    for daemon in [0, 1] {
+        let cluster = Cluster::start(&limits_for_three_commands());
+        let mut host = cluster.gateways[daemon].session();
+        host.answers_r2t = false;
+        for i in 0..20 {
+            host.submit(&Command::write(i * 1024, &pattern(i, LARGE)));
+        }
+        for _ in 0..20 {
+            clock::coarsely(|| clock::pass(Duration::from_secs(2)));
+            host.assert_quiet();
+            let r2t = host.r2ts.remove(0);
+            host.answer_r2t(&r2t);
+            host.answer(r2t.tag()).good();
+        }
+    }
+}
