@@ -220,7 +220,7 @@ impl Job<'_> {
         if self.stop.get() || self.entry.is_aborted(self.unit) {
             return Err(Failure::Aborted);
         }
-        if clock::since(self.entry.arrived) > self.stall_bound {
+        if clock::since(self.entry.timeout_start) > self.stall_bound {
             return Err(Failure::Late);
         }
         Ok(())
@@ -288,6 +288,7 @@ mod tests {
     use super::*;
     use crate::backend;
     use crate::backend::ram::RamStore;
+    use crate::barrier::Arrival;
     use crate::gate::LuEpoch;
 
     const CAPACITY: u64 = 1 << 20;
@@ -313,16 +314,7 @@ mod tests {
 
     fn now() -> TaskStamp {
         let now = Instant::now();
-        TaskStamp {
-            barriers: 0,
-            aborts: 0,
-            arrived: now,
-            begun: now,
-            for_data_us: 0,
-            may_wait: true,
-            is_throttled: false,
-            proof: crate::stale::Proof::acknowledged(now),
-        }
+        TaskStamp::new(Arrival { barriers: 0, aborts: 0, time: now }, crate::stale::Proof::acknowledged(now))
     }
 
     fn medium(unit: &Unit) -> Bytes {
@@ -357,8 +349,9 @@ mod tests {
         let unit = unit();
         let ended = now();
         unit.reset(lusd_scsi::UnitAttention::DeviceReset);
-        let arrived = Instant::now() - Duration::from_secs(4);
-        let late = TaskStamp { arrived, barriers: unit.barriers.last(), ..now() };
+        let timeout_start = Instant::now() - Duration::from_secs(4);
+        let arrival = Arrival { barriers: unit.barriers.last(), ..now().arrival };
+        let late = TaskStamp { timeout_start, arrival, ..now() };
         for (entry, failure) in [(late, Failure::Late), (ended, Failure::Aborted)] {
             for op in [BlockOp::CompareAndWrite(AT), BlockOp::OrWrite(AT), BlockOp::WriteAtomic(AT)] {
                 let data: &[u8] =

@@ -34,17 +34,14 @@ pub struct Work {
 /// Timestamps and abort counters recorded when a SCSI task arrives.
 #[derive(Clone, Copy, Debug)]
 pub struct TaskStamp {
-    /// The number of the LU's last barrier that this daemon knew when the task arrived.
-    pub barriers: u64,
-    /// The nexus's abort counter when the task arrived. A different value now means that PREEMPT AND ABORT aborted the
-    /// task.
-    pub aborts: u64,
+    /// The command's arrival at its first daemon, which is compared with the LU's barriers.
+    pub arrival: Arrival,
     /// The evidence that the host had not given the task up.
     pub proof: Proof,
-    /// The start of the task's timeouts: when its last data arrived from its host, or the command from its forwarder.
-    pub arrived: Instant,
-    /// When the daemon accepted the command.
-    pub begun: Instant,
+    /// The start of the task's timeouts. It advances when the task's last data arrives, and after waits that do not count.
+    pub timeout_start: Instant,
+    /// When this daemon created the task. Latencies count from then.
+    pub accepted: Instant,
     /// Microseconds that the task spent waiting for Data-Out after it was accepted.
     pub for_data_us: u32,
     /// False if the task may wait only for the stall bound: its forwarder is older than 0.6, or other LUs need its place
@@ -55,16 +52,25 @@ pub struct TaskStamp {
 }
 
 impl TaskStamp {
-    /// Returns the parts that are compared with the LU's barriers.
+    /// Stamps a command that arrives at this daemon.
     #[inline]
-    pub fn arrival(&self) -> Arrival {
-        Arrival { barriers: self.barriers, aborts: self.aborts, time: self.begun }
+    pub fn new(arrival: Arrival, proof: Proof) -> Self {
+        let now = arrival.time;
+        Self {
+            arrival,
+            proof,
+            timeout_start: now,
+            accepted: now,
+            for_data_us: 0,
+            may_wait: true,
+            is_throttled: false,
+        }
     }
 
     /// Returns whether the LU has been reset since this task arrived.
     #[inline]
     pub fn is_aborted(&self, unit: &Unit) -> bool {
-        unit.barriers.find(self.arrival(), None).is_some()
+        unit.barriers.find(self.arrival, None).is_some()
     }
 }
 

@@ -65,7 +65,7 @@ impl Daemon {
             unit,
             is_repeatable: lusd_scsi::is_repeatable(&command.cdb) || self.sim.is_disabled(Rule::ForwardOnce),
             command,
-            arrived: sent_at.into_std(),
+            timeout_start: sent_at.into_std(),
             proof: Proof::acknowledged(sent_at.into_std()),
             timeout: STALL_BOUND,
             ordered_until: None,

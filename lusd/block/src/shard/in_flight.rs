@@ -70,7 +70,7 @@ impl Shard {
             host: op.inbox.host.get().cloned(),
             operation: name(&op.op),
             range: op.op.ranges().first().copied(),
-            since: op.entry.begun + Duration::from_micros(op.entry.for_data_us.into()),
+            since: op.entry.accepted + Duration::from_micros(op.entry.for_data_us.into()),
             given_up: op.is_orphan,
         });
         let jobs = jobs.iter().map(|(_, job)| InFlight {
@@ -79,7 +79,7 @@ impl Shard {
             host: job.inbox.host.get().cloned(),
             operation: job.operation,
             range: job.range,
-            since: job.entry.begun + Duration::from_micros(job.entry.for_data_us.into()),
+            since: job.entry.accepted + Duration::from_micros(job.entry.for_data_us.into()),
             given_up: job.stop.get(),
         });
         ops.chain(jobs).collect()
@@ -110,6 +110,7 @@ mod tests {
     use lusd_scsi::{AccessState, Identity, LogicalUnit, LogicalUnitConfig};
 
     use super::*;
+    use crate::barrier::Arrival;
     use crate::service::BlockService;
 
     #[test]
@@ -121,16 +122,10 @@ mod tests {
         let (inbox, stop) = (Inbox::new(Arc::default()), Rc::new(Cell::new(false)));
         inbox.host.set("iqn.a:host".into()).unwrap();
         let now = Instant::now();
-        let entry = TaskStamp {
-            barriers: 0,
-            aborts: 0,
-            arrived: now,
-            begun: now,
-            for_data_us: 0,
-            may_wait: true,
-            is_throttled: false,
-            proof: crate::stale::Proof::acknowledged(now),
-        };
+        let entry = TaskStamp::new(
+            Arrival { barriers: 0, aborts: 0, time: now },
+            crate::stale::Proof::acknowledged(now),
+        );
         let listed = JobInfo { unit, inbox, entry, operation: "erase", range: None, stop: stop.clone() };
         let shown = shard.register_job(listed);
         let seen = || shard.in_flight().into_iter().map(|job| (job.host, job.given_up)).collect::<Vec<_>>();

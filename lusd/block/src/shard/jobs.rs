@@ -66,7 +66,7 @@ impl Shard {
         let (charge, mut entry) = (request.charge.take(), request.entry);
         if entry.may_wait {
             // The blocks are locked from here on, so the time that the command has waited no longer matters.
-            entry.arrived = lusd_common::clock::now();
+            entry.timeout_start = lusd_common::clock::now();
         }
         let shard = self.me.upgrade().expect("the shard outlives its callers");
         let (unit, inbox, stop) = (unit.clone(), inbox.clone(), Rc::new(Cell::new(false)));
@@ -244,7 +244,7 @@ impl Shard {
             let is_heard = || abort.is_host_alive(shard.service.stall_bound);
             let list_write = |unit: &Arc<Unit>, range| {
                 let (unit, inbox, stop) = (unit.clone(), inbox.clone(), abort.requested().clone());
-                let entry = TaskStamp { begun: clock::now(), for_data_us: 0, ..entry };
+                let entry = TaskStamp { accepted: clock::now(), for_data_us: 0, ..entry };
                 shard.register_job(JobInfo {
                     unit,
                     inbox,

@@ -218,7 +218,7 @@ impl Shard {
             Err(EnterError::Held) => return Err(Started::Held),
             Err(EnterError::Shut) => return Err(Started::Shut),
         };
-        let checked = may_start(unit, nexus, entry.arrival(), Some(op)).map_err(Started::Denied);
+        let checked = may_start(unit, nexus, entry.arrival, Some(op)).map_err(Started::Denied);
         let Err(refusal) = checked.and_then(|()| recheck().map_err(Started::Stopped)) else {
             return Ok(permit);
         };
@@ -463,6 +463,7 @@ mod tests {
     use super::*;
     use crate::backend;
     use crate::backend::ram::RamStore;
+    use crate::barrier::Arrival;
     use crate::gate::LuEpoch;
     use crate::service::BlockService;
 
@@ -480,16 +481,10 @@ mod tests {
         let mut op = BlockOp::Write { range: Range { offset: 0, len: 512 }, fua: false };
         assert_eq!(unit.scsi.admit(&op), Ok(()));
         let now = Instant::now();
-        let entry = TaskStamp {
-            barriers: 0,
-            aborts: 0,
-            arrived: now,
-            begun: now,
-            for_data_us: 0,
-            may_wait: true,
-            is_throttled: false,
-            proof: crate::stale::Proof::acknowledged(now),
-        };
+        let entry = TaskStamp::new(
+            Arrival { barriers: 0, aborts: 0, time: now },
+            crate::stale::Proof::acknowledged(now),
+        );
         let mut data = Bytes::from_static(&[7; 512]);
         let request = RequestRef { op: &mut op, data: &mut data, charge: &mut None, entry: &entry };
         let initiator = InitiatorPort { name: "iqn.a:host".into(), isid: [0; 6] };

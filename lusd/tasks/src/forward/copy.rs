@@ -93,7 +93,7 @@ impl RemoteLu {
             is_repeatable: !modifies,
             proof: Proof::acknowledged(self.abort.acknowledged()),
             arrival: self.arrival,
-            arrived: self.abort.acknowledged(),
+            timeout_start: self.abort.acknowledged(),
             timeout: self.lookup_timeout,
             ordered_until: None,
             cancel: step.cancel.clone(),

@@ -69,9 +69,9 @@ pub struct ForwardedCommand {
     pub proof: Proof,
     /// The state of the LU's barriers when the command arrived.
     pub arrival: Arrival,
-    /// When the command's last data arrived from the host.
-    pub arrived: Instant,
-    /// How long after `arrived` the command may wait for an owner to be found.
+    /// The start of the command's timeouts.
+    pub timeout_start: Instant,
+    /// How long after `timeout_start` the command may wait for an owner to be found.
     pub timeout: Duration,
     /// For an iSCSI change, the time from which later commands on its blocks no longer wait for it. It is not sent after that.
     pub ordered_until: Option<Instant>,
@@ -81,7 +81,7 @@ pub struct ForwardedCommand {
 
 impl ForwardedCommand {
     fn deadline(&self) -> tokio::time::Instant {
-        (self.arrived + self.timeout).into()
+        (self.timeout_start + self.timeout).into()
     }
 }
 
@@ -377,7 +377,7 @@ impl Forwarder {
         self: &Rc<Self>,
         forwarded: &ForwardedCommand,
     ) -> Result<Option<InstanceKey>, Outcome> {
-        let (&ForwardedCommand { ref unit, ref command, arrived, ref cancel, .. }, until) =
+        let (&ForwardedCommand { ref unit, ref command, timeout_start, ref cancel, .. }, until) =
             (forwarded, forwarded.deadline());
         // A peer that keeps accepting probes but rejecting the command must not delay the command forever.
         if tokio::time::Instant::now() >= until {
@@ -388,8 +388,8 @@ impl Forwarder {
             // After a search has timed out, each command still waits for one probe, or the owner would never be found.
             while tokio::time::Instant::now() < until
                 && (cache.unknown_for().is_none_or(|time| time <= OWNER_LOOKUP_TIMEOUT)
-                    || clock::since(arrived) < PROBE_TIMEOUT)
-                && !(clock::since(arrived) >= PARTITION_TIMEOUT && self.router.is_partitioned(&unit.id))
+                    || clock::since(timeout_start) < PROBE_TIMEOUT)
+                && !(clock::since(timeout_start) >= PARTITION_TIMEOUT && self.router.is_partitioned(&unit.id))
             {
                 unit.waiters.report(urgency_of(&command.cdb));
                 tokio::time::sleep_until(until.min(tokio::time::Instant::now() + PARTITION_POLL_INTERVAL))
@@ -436,7 +436,7 @@ impl Forwarder {
         proof: Proof,
     ) -> Option<ForwardHeader> {
         Some(ForwardHeader {
-            waited_s: clock::since(command.arrived).as_secs().try_into().unwrap_or(u8::MAX),
+            waited_s: clock::since(command.timeout_start).as_secs().try_into().unwrap_or(u8::MAX),
             arrival: Some((
                 command.arrival.barriers,
                 self.owner_time(owner, command.arrival.time)?.unwrap_or_default(),

@@ -119,8 +119,8 @@ impl Tasks {
                         .ok()
                         .filter(|_| !operation.reserves)
                         .map(|slot| slot.nexus.as_handle());
-                    let denial = nexus
-                        .and_then(|nexus| may_start(&task.unit, nexus, task.stamp.arrival(), None).err());
+                    let denial =
+                        nexus.and_then(|nexus| may_start(&task.unit, nexus, task.stamp.arrival, None).err());
                     (task.stamp.is_aborted(&task.unit) || matches!(denial, Some(Denial::Aborted { .. })))
                         .then_some(End::Cleared)
                         .or_else(|| self.lost_destination(tag).map(End::from))
@@ -154,14 +154,14 @@ impl Tasks {
             return Some(if task.unit.is_withdrawn() { Fault::OutOfService } else { Fault::WriteProtected });
         }
         // A copy's other LUs are known only where it runs.
-        (task.is_copy() && self.luns.is_revoked_since(task.received)).then_some(Fault::CopyAborted)
+        (task.is_copy() && self.luns.is_revoked_since(task.stamp.arrival.time)).then_some(Fault::CopyAborted)
     }
 
     /// Returns true if a write or a copy for another daemon's LU arrived before its LUN became writable. A forwarder does not
     /// check that on arrival. The host must be able to repeat the command, since it may have known of the change earlier.
     fn predates_access(&self, task: &Task) -> bool {
         task.plan.is_none()
-            && self.luns.is_granted_after(task.lun, task.received)
+            && self.luns.is_granted_after(task.lun, task.stamp.arrival.time)
             && (lusd_scsi::writes_medium(&task.cdb) || task.is_copy())
     }
 

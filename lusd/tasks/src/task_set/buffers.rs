@@ -145,7 +145,7 @@ impl Tasks {
         let held = self.table.iter().filter(|(other, state)| {
             matches!(state, State::Forwarded | State::Waiting(Wait::Quota | Wait::DataOut, _))
                 && other.missing == 0
-                && other.stamp.begun <= task.stamp.begun
+                && other.stamp.accepted <= task.stamp.accepted
                 && is_in_queue(other)
         });
         held.map(|(other, _)| other.charged()).sum::<usize>()
@@ -169,7 +169,7 @@ impl Tasks {
                 && task.unit.data_pool() == ended.unit.data_pool()
                 && (task.stamp.may_wait || self.nexus.peer.is_none())
             {
-                task.stamp.arrived = now;
+                task.stamp.timeout_start = now;
             }
         }
     }

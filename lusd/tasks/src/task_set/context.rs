@@ -58,9 +58,9 @@ impl<T> TaskContext<'_, T> {
     /// confirms a late task.
     #[inline]
     pub(super) fn note_data_out(&self, stamp: &mut TaskStamp, is_solicited: bool) {
-        stamp.arrived = self.now;
+        stamp.timeout_start = self.now;
         if is_solicited && self.is_late(stamp) {
-            stamp.proof = Proof::confirmed(stamp.begun);
+            stamp.proof = Proof::confirmed(stamp.accepted);
         }
     }
 
@@ -71,6 +71,6 @@ impl<T> TaskContext<'_, T> {
 
     /// Returns true if a task has waited too long.
     pub(super) fn has_expired(&self, stamp: &TaskStamp) -> bool {
-        is_older(stamp.arrived, self.wait_max(stamp), self.now)
+        is_older(stamp.timeout_start, self.wait_max(stamp), self.now)
     }
 }

@@ -95,7 +95,7 @@ impl Jobs {
         let may_wait =
             if request.as_ref().is_some_and(is_query) { cx.wait_max(&task.stamp) } else { cx.stall_bound() };
         let (nexus, arrival, deadline) =
-            (slot.nexus.handle(), Some(task.stamp.arrival()), task.stamp.arrived + may_wait);
+            (slot.nexus.handle(), Some(task.stamp.arrival), task.stamp.timeout_start + may_wait);
         let request = PrRequest { request, nexus, arrival, deadline, change, answer };
         // If the reply channel is dropped, the result is unknown and the session must be reset.
         let outcome = async move { answered.await.map_or(Outcome::Revoked, Outcome::Reserved) };
@@ -153,7 +153,8 @@ pub(super) fn start_copy(
     remote: impl Fn(Lun, Arrival, &Rc<CopyAbort>) -> Option<Rc<dyn RemoteAccess>>,
     cx: &TaskContext<'_, impl Transport>,
 ) -> Result<(StopJob, Destinations), End> {
-    let Task { tag, lun, ref unit, stamp, received, .. } = *task;
+    let Task { tag, lun, ref unit, stamp, .. } = *task;
+    let received = stamp.arrival.time;
     let nexus = luns.get_mapped(lun, unit).ok_or(Denial::Unmapped)?.nexus.handle();
     let lookup =
         |target: &Target| luns.iter().find(|(_, slot)| target.matches(&slot.unit.scsi, it_nexus.port()));
@@ -163,14 +164,17 @@ pub(super) fn start_copy(
     let charge = charge.inspect_err(|_| copy.record.end(Err(Fault::CopyAborted.into())))?;
     let addressed = unit.clone();
     let abort = CopyAbort::new(unit.clone(), cx.inbox, move || {
-        matches!(may_start(&addressed, &nexus, stamp.arrival(), None), Err(Denial::Aborted { .. }))
+        matches!(may_start(&addressed, &nexus, stamp.arrival, None), Err(Denial::Aborted { .. }))
     });
     let destinations =
         copy.destinations().filter_map(lookup).map(|(lun, slot)| (*lun, slot.unit.clone())).collect();
     let find = |target: &Target| {
         let (lun, slot) = lookup(target)?;
-        let barriers =
-            if task.is_for(&slot.unit) { stamp.barriers } else { slot.unit.barriers.last_before(received) };
+        let barriers = if task.is_for(&slot.unit) {
+            stamp.arrival.barriers
+        } else {
+            slot.unit.barriers.last_before(received)
+        };
         let arrival = Arrival { barriers, aborts: slot.nexus.aborts(), time: received };
         Some(CopyTarget {
             unit: slot.unit.clone(),
@@ -191,7 +195,7 @@ pub(super) fn start_copy(
         CopyRequest {
             copy,
             targets,
-            owner: remote(lun, task.arrival(), &abort),
+            owner: remote(lun, task.stamp.arrival, &abort),
             abort: abort.clone(),
             charge,
         },

@@ -119,12 +119,12 @@ impl Tasks {
         let changes = !request.as_ref().is_some_and(is_query);
         if changes && task.stamp.may_wait && !cx.has_expired(&task.stamp) {
             // The time in the LU's queue of requests has its own limit.
-            task.stamp.arrived = cx.now;
+            task.stamp.timeout_start = cx.now;
         }
         if changes {
             if self.nexus.peer.is_some() {
                 // The queue cannot watch the link, so the request must start before the forwarder may give it up.
-                task.stamp.arrived = task.stamp.arrived.min(cx.since);
+                task.stamp.timeout_start = task.stamp.timeout_start.min(cx.since);
             }
             slot.record_use(&self.nexus, || &[ALL_BLOCKS], cx.now);
         }
@@ -188,7 +188,7 @@ impl Tasks {
                 Ok(Some(State::Running(operation())))
             }
             // Fast path: a command that completed as soon as it arrived has no latency to record.
-            Started::Done(Outcome::Done(Ok(data))) if cx.now == task.stamp.begun => {
+            Started::Done(Outcome::Done(Ok(data))) if cx.now == task.stamp.accepted => {
                 slot.stats(cx.service, &self.nexus.initiator().name)
                     .record_immediate(kind, task.transfer_length());
                 Err(End::Good(data).into())

@@ -9,6 +9,7 @@ use std::time::Instant;
 use lus_map::change::attach::Scan;
 use lus_map::host_test::is_scratch_name;
 use lus_map::{LuId, LunKey};
+use lusd_block::barrier::Arrival;
 use lusd_block::job::TaskStamp;
 use lusd_block::lu::Unit;
 use lusd_block::qos::Throttle;
@@ -67,16 +68,8 @@ impl Slot {
     /// accepted `now`.
     #[inline]
     pub(super) fn stamp(&self, proven: Instant, now: Instant) -> TaskStamp {
-        TaskStamp {
-            barriers: self.unit.barriers.last(),
-            aborts: self.nexus.aborts(),
-            proof: Proof::acknowledged(proven),
-            arrived: now,
-            begun: now,
-            for_data_us: 0,
-            may_wait: true,
-            is_throttled: false,
-        }
+        let arrival = Arrival { barriers: self.unit.barriers.last(), aborts: self.nexus.aborts(), time: now };
+        TaskStamp::new(arrival, Proof::acknowledged(proven))
     }
 
     #[inline]

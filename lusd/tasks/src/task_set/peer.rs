@@ -61,7 +61,7 @@ impl Tasks {
         if let Some((barriers, _)) = header.arrival.filter(|_| Check::ForwardedArrival.is_on())
             && (task.may_change() || is_copy_isid(self.nexus.initiator().isid))
         {
-            let arrival = Arrival { barriers, ..task.arrival() };
+            let arrival = Arrival { barriers, ..task.stamp.arrival };
             may_start(&task.unit, self.slot(task)?.nexus.as_handle(), arrival, None)
                 .map_err(|_| Refusal::Aborted)?;
         }
@@ -90,7 +90,7 @@ fn apply_header(task: &mut Task, header: ForwardHeader, cx: &TaskContext<'_, imp
     let local =
         |time| ForwardHeader::local_time(time, own.unwrap_or(header.clock + 2 * cx.stall_bound()), cx.now);
     if let Some((_, received)) = header.arrival {
-        task.received = local(received);
+        task.stamp.arrival.time = local(received);
     }
     if !Check::ForwardedProof.is_on() {
         return;
@@ -98,8 +98,8 @@ fn apply_header(task: &mut Task, header: ForwardHeader, cx: &TaskContext<'_, imp
     let stamp = &mut task.stamp;
     stamp.proof = Proof { time: local(header.clock), is_confirmation: header.is_confirmed };
     if !header.may_start_late || own.is_none() {
-        (stamp.arrived, stamp.may_wait) = (stamp.arrived.min(stamp.proof.time), false);
-    } else if let Some(arrived) = stamp.arrived.checked_sub(Duration::from_secs(header.waited_s.into())) {
-        stamp.arrived = arrived;
+        (stamp.timeout_start, stamp.may_wait) = (stamp.timeout_start.min(stamp.proof.time), false);
+    } else if let Some(start) = stamp.timeout_start.checked_sub(Duration::from_secs(header.waited_s.into())) {
+        stamp.timeout_start = start;
     }
 }

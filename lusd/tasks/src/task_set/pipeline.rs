@@ -36,6 +36,13 @@ impl Task {
     pub(super) fn is_served(&self) -> bool {
         self.unit.scsi.access() == AccessState::Serving
     }
+
+    /// Lets a command that changes nothing count as newer than the barriers so far.
+    fn renew_if_read_only(&mut self) {
+        if !self.may_change() {
+            self.stamp.arrival.barriers = self.unit.barriers.last();
+        }
+    }
 }
 
 impl Tasks {
@@ -104,11 +111,13 @@ impl Tasks {
             self.plan_arrival(task, cx)?;
         }
         // Commands for the LUN's previous disk may still be in the network, so a host's command counts from its proof.
-        let mut sent = if self.nexus.peer.is_some() { task.received } else { task.stamp.proof.time };
+        let mut sent =
+            if self.nexus.peer.is_some() { task.stamp.arrival.time } else { task.stamp.proof.time };
         if let Some(received) = cx.proto.held_since(task.tag) {
-            (sent, task.received, task.stamp.barriers) =
+            (sent, task.stamp.arrival.time, task.stamp.arrival.barriers) =
                 (received, received, task.unit.barriers.last_before(received));
             self.check_barriers(task)?;
+            task.renew_if_read_only();
         }
         if self.luns.is_granted_after(task.lun, sent) && task.may_change() && Check::Mapping.is_on() {
             return Err(Refusal::Remapped.into());
@@ -185,9 +194,7 @@ impl Tasks {
         cx: &mut TaskContext<'_, impl Transport>,
     ) -> Result<(), End> {
         self.plan(task, cx)?;
-        if !task.may_change() {
-            task.stamp.barriers = task.unit.barriers.last();
-        }
+        task.renew_if_read_only();
         if task.unit.is_limited() {
             self.charge_quota(task, cx.now);
         }
@@ -253,7 +260,7 @@ impl Tasks {
     /// Fails if a barrier has ended a task that has not started. A command that changes nothing may count as newer than
     /// the barrier of another daemon.
     pub(super) fn check_barriers(&self, task: &Task) -> Result<(), End> {
-        match may_start(&task.unit, self.slot(task)?.nexus.as_handle(), task.arrival(), None) {
+        match may_start(&task.unit, self.slot(task)?.nexus.as_handle(), task.stamp.arrival, None) {
             Err(Denial::Aborted { is_certain: false }) if !task.may_change() => Ok(()),
             checked => Ok(checked?),
         }
@@ -319,7 +326,7 @@ impl Tasks {
         if self.nexus.peer.is_none() {
             cx.note_data_out(&mut task.stamp, task.unsolicited_len < task.write_len);
         }
-        let for_data = cx.now.saturating_duration_since(task.stamp.begun);
+        let for_data = cx.now.saturating_duration_since(task.stamp.accepted);
         task.stamp.for_data_us = u32::try_from(for_data.as_micros()).unwrap_or(u32::MAX);
         (task.data, task.intake) = (data.freeze(), Intake::Complete);
         self.resume(task, cx);

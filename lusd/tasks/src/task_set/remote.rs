@@ -133,8 +133,8 @@ impl Tasks {
             command,
             is_repeatable: !may_change,
             proof: task.stamp.proof,
-            arrival: task.arrival(),
-            arrived: task.stamp.arrived,
+            arrival: task.stamp.arrival,
+            timeout_start: task.stamp.timeout_start,
             // A host that fails a path check stops using the path, and for longer than a failover takes.
             timeout: if is_path_check { OWNER_LOOKUP_TIMEOUT } else { cx.wait_max(&task.stamp) },
             ordered_until: may_change.then(|| cx.now + cx.stall_bound()),

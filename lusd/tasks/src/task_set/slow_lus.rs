@@ -104,11 +104,11 @@ impl Tasks {
         } else if self.qos.is_limited(unit) {
             let is_in_queue = queues_with(task);
             let is_throttled =
-                |other: &Task| is_in_queue(other) && is_older(other.stamp.begun, THROTTLED_AFTER, cx.now);
+                |other: &Task| is_in_queue(other) && is_older(other.stamp.accepted, THROTTLED_AFTER, cx.now);
             unit.is_limited() && self.nexus.profile().has_task_set_full && others().any(is_throttled)
         } else {
             task.stamp.may_wait = false;
-            others().any(|other| cx.is_overdue(other.stamp.arrived))
+            others().any(|other| cx.is_overdue(other.stamp.timeout_start))
         };
         if is_slow { Err(Refusal::WindowShare) } else { Ok(()) }
     }

@@ -71,7 +71,7 @@ impl Tasks {
         cx: &TaskContext<'_, impl Transport>,
     ) -> Result<(), Refusal> {
         let is_released = self.nexus.peer.is_some()
-            && cx.is_overdue(if stamp.may_wait { cx.since } else { stamp.arrived.min(cx.since) });
+            && cx.is_overdue(if stamp.may_wait { cx.since } else { stamp.timeout_start.min(cx.since) });
         if is_released && Check::PeerLink.is_on() { Err(Refusal::Late) } else { Ok(()) }
     }
 
@@ -135,7 +135,8 @@ impl Tasks {
         let (task, _) =
             self.table.get(tag).filter(|_| self.nexus.peer.is_some() || self.watches.of(tag).is_none())?;
         let (op, slot, mut stamp) = (task.block_op()?, self.slot(task).ok()?, task.stamp);
-        if !op.modifies() || !is_older(stamp.begun, SCAN_INTERVAL, cx.now) || !slot.unit.gate.is_serving() {
+        if !op.modifies() || !is_older(stamp.accepted, SCAN_INTERVAL, cx.now) || !slot.unit.gate.is_serving()
+        {
             return None;
         }
         self.renew_proof(&mut stamp, cx.now);

@@ -46,7 +46,7 @@ impl Unsent {
     ) {
         let (Operation { submitted, offset, kind, .. }, bytes) = (operation, task.transfer_length());
         let for_data = Duration::from_micros(task.stamp.for_data_us.into());
-        let times = Times { begun: task.stamp.begun, for_data, submitted, ended: now };
+        let times = Times { begun: task.stamp.accepted, for_data, submitted, ended: now };
         if good {
             stats.record_success(kind, bytes, times);
         } else {

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
-use lusd_block::barrier::Arrival;
 use lusd_block::cancel::CancelToken;
 use lusd_block::lu::Unit;
 use lusd_block::memory::Charge;
@@ -36,8 +35,6 @@ pub(super) struct Task {
     /// Bytes of Data-Out that the host may send without a request.
     pub(super) unsolicited_len: u32,
     pub(super) stamp: TaskStamp,
-    /// When the command arrived at its first daemon, or earlier.
-    pub(super) received: Instant,
     /// `None` while the command is meant for another daemon.
     pub(super) plan: Option<Plan>,
     pub(super) intake: Intake,
@@ -217,7 +214,6 @@ impl Task {
             write_len: if command.write { length } else { 0 },
             unsolicited_len: command.unsolicited_length,
             stamp,
-            received: stamp.begun,
             plan: None,
             intake: Intake::Undecided,
             data: Bytes::new(),
@@ -263,11 +259,6 @@ impl Task {
             Some(charge) if !charge.is_backlog() => charge.join(more),
             _ => more,
         });
-    }
-
-    /// Returns the facts that are compared with the LU's barriers.
-    pub(super) fn arrival(&self) -> Arrival {
-        Arrival { time: self.received, ..self.stamp.arrival() }
     }
 
     pub(super) fn forwarded_read_len(&self) -> u32 {

@@ -38,13 +38,13 @@ impl Tasks {
             Wait::DataOut | Wait::Capacity(_) | Wait::Order => None,
             // An iSCSI host that ignores pings can only prove itself by acknowledging a refusal.
             Wait::Role | Wait::Host => {
-                let is_silent =
-                    cx.is_overdue(stamp.arrived.max(cx.since)) && !self.nexus.profile().abandons_whole_paths;
+                let is_silent = cx.is_overdue(stamp.timeout_start.max(cx.since))
+                    && !self.nexus.profile().abandons_whole_paths;
                 (has_expired || is_silent).then_some(Refusal::NoAnswer)
             }
             // Without a response the host would abort the command, and may stop its whole session to do so.
             Wait::Behind(_) | Wait::Gate(_) => {
-                let hangs = cx.is_overdue(stamp.arrived) && task.unit.slow_ops.is_unresponsive();
+                let hangs = cx.is_overdue(stamp.timeout_start) && task.unit.slow_ops.is_unresponsive();
                 (has_expired || hangs).then_some(Refusal::Blocked)
             }
         }
@@ -56,7 +56,7 @@ impl Tasks {
             State::Waiting(wait, progress) => match wait {
                 Wait::Input | Wait::Quota | Wait::Memory | Wait::DataOut => false,
                 Wait::Capacity(refresh) => {
-                    task.unit.is_size_refreshed(refresh) || now >= task.stamp.begun + REFRESH_TIMEOUT
+                    task.unit.is_size_refreshed(refresh) || now >= task.stamp.accepted + REFRESH_TIMEOUT
                 }
                 Wait::Order if self.nexus.shares_session() => true,
                 Wait::Order => is_scan || progress != self.table.progress,
@@ -89,7 +89,7 @@ impl Tasks {
         }
         // The wait for an ORDERED task does not count towards later timeouts.
         if wait == Wait::Order && self.nexus.peer.is_none() && task.attempt.is_none() {
-            task.stamp.arrived = cx.now;
+            task.stamp.timeout_start = cx.now;
         }
         // Of the tasks that need the same blocks, only the oldest watches the gate.
         let wait = if let Wait::Gate(_) = wait {
@@ -184,7 +184,7 @@ impl Tasks {
             {
                 *progress = before;
                 if self.nexus.peer.is_none() && task.attempt.is_none() {
-                    task.stamp.arrived = cx.now;
+                    task.stamp.timeout_start = cx.now;
                 }
                 continue;
             }
