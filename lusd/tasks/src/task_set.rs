@@ -83,7 +83,7 @@ impl Tasks {
         // QoS may shrink the command window only if that affects nothing else. The connections of a session share one
         // window but throttle independently, and a peer daemon's session carries several LUs.
         let may_shrink_window =
-            !nexus.shares_session() && nexus.peer.is_none() && nexus.profile().can_shrink_window;
+            !nexus.shares_session() && nexus.faces_host() && nexus.profile().can_shrink_window;
         let mut tasks = Self {
             nexus,
             luns,
@@ -161,7 +161,7 @@ impl Tasks {
         self.enforce_barriers(cx);
         self.confirm_view();
         // A forwarder tells its host itself.
-        if let Some(membership) = self.nexus.membership().filter(|_| self.nexus.peer.is_none()) {
+        if let Some(membership) = self.nexus.membership().filter(|_| self.nexus.faces_host()) {
             self.luns.report_changes(&membership.session, cx.proto);
         }
         Ok(())

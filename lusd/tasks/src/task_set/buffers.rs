@@ -167,7 +167,7 @@ impl Tasks {
             if matches!(state, State::Waiting(Wait::Memory, _))
                 && ended.command_sn.is_before(task.command_sn)
                 && task.unit.data_pool() == ended.unit.data_pool()
-                && (task.stamp.may_wait || self.nexus.peer.is_none())
+                && (task.stamp.may_wait || self.nexus.faces_host())
             {
                 task.stamp.timeout_start = now;
             }

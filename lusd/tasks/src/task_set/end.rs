@@ -65,7 +65,7 @@ impl Tasks {
             self.note_queue_progress(task, &end, cx.now);
         }
         match end {
-            End::Good(data_in) if self.nexus.peer.is_none() || !opcode::is_request_sense(&task.cdb) => {
+            End::Good(data_in) if !self.nexus.takes_reports() || !opcode::is_request_sense(&task.cdb) => {
                 let (status, transfer_length) = (Status::Good as u8, task.transfer_length());
                 if self.luns.has_scratch_disk {
                     record_if_scratch(task, Some(status), &[], cx);
@@ -85,11 +85,10 @@ impl Tasks {
         end: End,
         cx: &mut TaskContext<'_, impl Transport>,
     ) {
-        let (unit, is_peer) = (task.map(|task| &*task.unit), self.nexus.peer.is_some());
+        let unit = task.map(|task| &*task.unit);
         let observed = task.filter(|_| self.luns.has_scratch_disk);
         let reason = match end {
-            // The forwarder refuses and counts it.
-            End::Refused(Refusal::Moved) if is_peer => None,
+            End::Refused(Refusal::Moved) if self.nexus.returns_commands() => None,
             End::Refused(reason) => Some(reason),
             End::Cleared => Some(Refusal::Aborted),
             _ => None,
@@ -115,7 +114,9 @@ impl Tasks {
                 (Status::Good as u8, None)
             }
             End::Check(check) => (Status::CheckCondition as u8, Some(check)),
-            End::Refused(Refusal::Moved) if is_peer => (Status::Busy as u8, Some(CheckCondition::new(MOVED))),
+            End::Refused(Refusal::Moved) if self.nexus.returns_commands() => {
+                (Status::Busy as u8, Some(CheckCondition::new(MOVED)))
+            }
             // Even a host that retries no error repeats a command after a unit attention.
             End::Refused(Refusal::Moved) => (
                 Status::CheckCondition as u8,
@@ -125,7 +126,9 @@ impl Tasks {
             End::Cleared if reports_aborts => {
                 (Status::TaskAborted as u8, Some(CheckCondition::new(NOT_EXECUTED)))
             }
-            End::Cleared if is_peer => (Status::TaskAborted as u8, Some(CheckCondition::new(CLEARED))),
+            End::Cleared if !self.nexus.faces_host() => {
+                (Status::TaskAborted as u8, Some(CheckCondition::new(CLEARED)))
+            }
             End::Cleared | End::Silent => {
                 let status = matches!(end, End::Cleared).then_some(Status::TaskAborted as u8);
                 observed.inspect(|task| record_if_scratch(task, status, &[], cx));
@@ -146,7 +149,7 @@ impl Tasks {
         }
         let mut sense = check.map(|check| check.sense(format).to_vec()).unwrap_or_default();
         // Each response that may stem from a barrier tells the forwarder about the LU's barriers.
-        if let Some(task) = task.filter(|_| self.nexus.peer.as_ref().is_some_and(|peer| peer.takes_reports))
+        if let Some(task) = task.filter(|_| self.nexus.takes_reports())
             && ([Status::TaskAborted as u8, NOT_HERE].contains(&status)
                 || check.is_some_and(|check| check.code.key == SenseKey::UnitAttention)
                 || status == Status::Good as u8 && opcode::is_request_sense(&task.cdb))

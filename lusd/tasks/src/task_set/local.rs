@@ -61,7 +61,7 @@ impl Tasks {
     ) -> Result<Option<State>, Halt> {
         if task.is_served() {
             self.judge_plan(task, cx)?;
-        } else if self.nexus.peer.is_some() || self.forwarder(&task.unit, cx).is_some() {
+        } else if self.nexus.returns_commands() || self.forwarder(&task.unit, cx).is_some() {
             self.follow_lu(task, cx)?;
             return Ok(None);
         }
@@ -122,7 +122,7 @@ impl Tasks {
             task.stamp.timeout_start = cx.now;
         }
         if changes {
-            if self.nexus.peer.is_some() {
+            if self.nexus.releases_on_silence() {
                 // The queue cannot watch the link, so the request must start before the forwarder may give it up.
                 task.stamp.timeout_start = task.stamp.timeout_start.min(cx.since);
             }

@@ -137,6 +137,32 @@ impl ItNexus {
         self.membership().is_some_and(|member| member.session.has_had_siblings.get())
     }
 
+    /// Returns true if the host itself is at the other end. Only then can this daemon ping it, take its input as proof,
+    /// extend its timeouts, and tell it of events.
+    #[inline]
+    pub(super) fn faces_host(&self) -> bool {
+        self.peer.is_none()
+    }
+
+    /// Returns true if a command that cannot start here returns to its forwarder. That daemon finds the next owner or
+    /// pings the host, and otherwise refuses the command and counts that.
+    #[inline]
+    pub(super) fn returns_commands(&self) -> bool {
+        self.peer.is_some()
+    }
+
+    /// Returns true if the sender reports its commands as ended once the link has been silent for a few seconds.
+    #[inline]
+    pub(super) fn releases_on_silence(&self) -> bool {
+        self.peer.is_some()
+    }
+
+    /// Returns true if responses carry [reports of barriers](crate::forward::wire).
+    #[inline]
+    pub(super) fn takes_reports(&self) -> bool {
+        self.peer.as_ref().is_some_and(|peer| peer.takes_reports)
+    }
+
     /// Returns true if a task that another nexus aborts always gets a status: for a peer's EXTENDED COPY I/O, and for NVMe.
     pub(super) fn reports_aborts(&self) -> bool {
         self.profile().reports_aborts || self.peer.is_some() && is_copy_isid(self.initiator.isid)

@@ -33,7 +33,8 @@ impl Tasks {
             (_, Outcome::Revoked) => return Err(Lost),
             (State::Running(_), Outcome::Reserved(Reply::Displaced)) => {
                 // Later commands have not waited for this one.
-                let may_follow = self.nexus.peer.is_some() || !cx.is_late(&task.stamp) && !task.is_served();
+                let may_follow =
+                    self.nexus.returns_commands() || !cx.is_late(&task.stamp) && !task.is_served();
                 match if may_follow { self.follow_lu(&mut task, cx) } else { Err(Refusal::Moved.into()) } {
                     Ok(()) => self.resume(task, cx),
                     Err(end) => self.end(task, end, cx),

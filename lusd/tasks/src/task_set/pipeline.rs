@@ -77,7 +77,7 @@ impl Tasks {
     ) {
         let context = Context { lun, port: self.nexus.port(), session: &self.luns };
         let end = match lusd_scsi::plan(&command.cdb, &context, None).map(|plan| plan.step) {
-            _ if self.nexus.peer.is_some() => End::NotHere,
+            _ if self.nexus.returns_commands() => End::NotHere,
             Err(check) => {
                 self.luns.note_rejected(lun, &command.cdb);
                 check.into()
@@ -101,7 +101,7 @@ impl Tasks {
         command: &ScsiCommand,
         cx: &mut TaskContext<'_, impl Transport>,
     ) -> Result<State, Halt> {
-        if self.nexus.peer.is_some() {
+        if !self.nexus.faces_host() {
             if let Some(state) = self.admit_from_peer(task, command, cx)? {
                 return Ok(state);
             }
@@ -111,8 +111,7 @@ impl Tasks {
             self.plan_arrival(task, cx)?;
         }
         // Commands for the LUN's previous disk may still be in the network, so a host's command counts from its proof.
-        let mut sent =
-            if self.nexus.peer.is_some() { task.stamp.arrival.time } else { task.stamp.proof.time };
+        let mut sent = if self.nexus.faces_host() { task.stamp.proof.time } else { task.stamp.arrival.time };
         if let Some(received) = cx.proto.held_since(task.tag) {
             (sent, task.stamp.arrival.time, task.stamp.arrival.barriers) =
                 (received, received, task.unit.barriers.last_before(received));
@@ -146,7 +145,7 @@ impl Tasks {
     ) -> Result<(), Halt> {
         match self.plan(task, cx) {
             Err(End::Check(check)) if check.code.key == SenseKey::NotReady && !task.is_served() => {
-                if self.nexus.peer.is_some() {
+                if self.nexus.returns_commands() {
                     return Err(End::NotHere.into());
                 }
                 if !self.may_forward(task, cx) {
@@ -270,7 +269,7 @@ impl Tasks {
     #[cold]
     pub(super) fn follow_lu(&self, task: &mut Task, cx: &TaskContext<'_, impl Transport>) -> Result<(), End> {
         self.check_barriers(task)?;
-        if self.nexus.peer.is_some() {
+        if self.nexus.returns_commands() {
             return Err(End::NotHere);
         }
         if !task.is_served() && self.forwarder(&task.unit, cx).is_none() {
@@ -323,7 +322,7 @@ impl Tasks {
             unreachable!("data-out for a task that does not wait for it")
         };
         // A forwarder has the data whether or not its host still waits.
-        if self.nexus.peer.is_none() {
+        if self.nexus.faces_host() {
             cx.note_data_out(&mut task.stamp, task.unsolicited_len < task.write_len);
         }
         let for_data = cx.now.saturating_duration_since(task.stamp.accepted);

@@ -33,7 +33,8 @@ impl Tasks {
         unit: &Unit,
         cx: &TaskContext<'_, impl Transport>,
     ) -> Option<Rc<Forwarder>> {
-        let router = cx.service.peer_router().filter(|_| is_remote(unit) && self.nexus.peer.is_none())?;
+        let router =
+            cx.service.peer_router().filter(|_| is_remote(unit) && !self.nexus.returns_commands())?;
         let make = || {
             Forwarder::with_login(
                 router,

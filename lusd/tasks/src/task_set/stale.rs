@@ -70,7 +70,7 @@ impl Tasks {
         stamp: &TaskStamp,
         cx: &TaskContext<'_, impl Transport>,
     ) -> Result<(), Refusal> {
-        let is_released = self.nexus.peer.is_some()
+        let is_released = self.nexus.releases_on_silence()
             && cx.is_overdue(if stamp.may_wait { cx.since } else { stamp.timeout_start.min(cx.since) });
         if is_released && Check::PeerLink.is_on() { Err(Refusal::Late) } else { Ok(()) }
     }
@@ -79,7 +79,7 @@ impl Tasks {
     #[inline]
     pub(super) fn needs_verdict(&self, stamp: &TaskStamp, cx: &TaskContext<'_, impl Transport>) -> bool {
         cx.is_late(stamp)
-            || self.nexus.peer.is_some() && is_older(cx.since, usable_age(cx.stall_bound()), cx.now)
+            || self.nexus.releases_on_silence() && is_older(cx.since, usable_age(cx.stall_bound()), cx.now)
     }
 
     /// Judges a command that takes effect outside the gate, such as a reservation change or MODE SELECT. If it may start,
@@ -132,8 +132,10 @@ impl Tasks {
     /// Gives a watch to a waiting change if it could start now. If it could not and is a peer's, returns its end. Only the
     /// forwarder can get what the change lacks, and the change then joins the queue again.
     pub(super) fn watch_change(&mut self, tag: TaskTag, cx: &TaskContext<'_, impl Transport>) -> Option<End> {
-        let (task, _) =
-            self.table.get(tag).filter(|_| self.nexus.peer.is_some() || self.watches.of(tag).is_none())?;
+        let (task, _) = self
+            .table
+            .get(tag)
+            .filter(|_| self.nexus.returns_commands() || self.watches.of(tag).is_none())?;
         let (op, slot, mut stamp) = (task.block_op()?, self.slot(task).ok()?, task.stamp);
         if !op.modifies() || !is_older(stamp.accepted, SCAN_INTERVAL, cx.now) || !slot.unit.gate.is_serving()
         {
@@ -152,7 +154,7 @@ impl Tasks {
             self.judge(tag, slot, stamp.proof, clock::now(), cx)
         };
         self.watches.0.extend(watch.filter(|_| judged.is_ok()).map(|watch| (tag, watch)));
-        match judged.err().filter(|_| self.nexus.peer.is_some())? {
+        match judged.err().filter(|_| self.nexus.returns_commands())? {
             Halt::Wait(wait) => Some(End::Returned(wait)),
             Halt::End(end) => Some(end),
         }
@@ -205,7 +207,7 @@ impl Tasks {
             self.check_order_from(late_from);
             // A host sends no data for a command that it has given up.
             let must_precede = late_from <= cx.now
-                && (other.intake == Intake::Complete || self.nexus.peer.is_some())
+                && (other.intake == Intake::Complete || !self.nexus.faces_host())
                 && other.is_for(&task.unit)
                 && other.command_sn.is_before(task.command_sn)
                 && other.blocks().iter().any(|range| blocks.iter().any(|own| own.overlaps(range)));

@@ -83,13 +83,13 @@ impl Tasks {
             // A forwarder looks up the LU's owner again after a rejection.
             (TmfFunction::LogicalUnitReset, Some((_, slot)))
                 if self.is_stale_reset(slot, cx)
-                    || self.nexus.peer.is_some() && slot.unit.scsi.access() != AccessState::Serving =>
+                    || self.nexus.returns_commands() && slot.unit.scsi.access() != AccessState::Serving =>
             {
                 Some(TmfResponse::FunctionRejected)
             }
             (TmfFunction::LogicalUnitReset, Some((lun, slot))) => {
                 self.reset(lun, slot, UnitAttention::DeviceReset, &waits, cx);
-                if self.nexus.peer.is_some() {
+                if !self.nexus.faces_host() {
                     // The forwarder needs a status for each command that it has not aborted itself.
                     self.enforce_barriers(cx);
                 }

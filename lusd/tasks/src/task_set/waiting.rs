@@ -29,7 +29,7 @@ impl Tasks {
         match wait {
             // The unread input behind the command must not become late.
             Wait::Input => {
-                let proven = if self.nexus.peer.is_some() { cx.since } else { stamp.proof.time };
+                let proven = if self.nexus.faces_host() { stamp.proof.time } else { cx.since };
                 let since = proven.max(self.paused_since?);
                 is_older(since, input_pause_max(cx.stall_bound()), cx.now).then_some(Refusal::Memory)
             }
@@ -78,7 +78,7 @@ impl Tasks {
     #[inline(never)]
     pub(super) fn wait(&mut self, mut task: Task, wait: Wait, cx: &mut TaskContext<'_, impl Transport>) {
         let needs_host = matches!(wait, Wait::Role | Wait::Host);
-        if needs_host && self.nexus.peer.is_some() {
+        if needs_host && self.nexus.returns_commands() {
             return self.end(task, End::Returned(wait), cx);
         }
         if let Some(reason) = self.timeout(&task, wait, cx) {
@@ -88,7 +88,7 @@ impl Tasks {
             self.ask_host(&task, wait, cx);
         }
         // The wait for an ORDERED task does not count towards later timeouts.
-        if wait == Wait::Order && self.nexus.peer.is_none() && task.attempt.is_none() {
+        if wait == Wait::Order && self.nexus.faces_host() && task.attempt.is_none() {
             task.stamp.timeout_start = cx.now;
         }
         // Of the tasks that need the same blocks, only the oldest watches the gate.
@@ -183,7 +183,7 @@ impl Tasks {
                 && ordered.as_ref().is_some_and(|unit| task.is_for(unit))
             {
                 *progress = before;
-                if self.nexus.peer.is_none() && task.attempt.is_none() {
+                if self.nexus.faces_host() && task.attempt.is_none() {
                     task.stamp.timeout_start = cx.now;
                 }
                 continue;
