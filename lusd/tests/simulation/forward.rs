@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering::SeqCst;
 
 use bytes::{Buf, Bytes};
 use lusd_block::cancel::CancelToken;
-use lusd_block::shard::inbox::Outcome;
+use lusd_block::shard::inbox::ForwardOutcome;
 use lusd_block::stale::Proof;
 use lusd_block::stale::limits::STALL_BOUND;
 use lusd_sam::{Cdb, Command, CommandResult, Residual, TaskAttribute};
@@ -85,18 +85,18 @@ impl Daemon {
             return;
         }
         match outcome {
-            Outcome::Forwarded(result) => {
+            ForwardOutcome::Response(result) => {
                 let answer = decode_result(*result);
                 if let (Op::Out(_), Answer::Good) = (op, answer) {
                     self.sim.count(Case::ChangeForwarded);
                 }
                 session.answer(tag, answer);
             }
-            Outcome::ExecuteLocally if self.serves(lu) => {
+            ForwardOutcome::ExecuteLocally if self.serves(lu) => {
                 self.execute(&session, (tag, lu, op), sent_at, Answer::NotReady);
             }
-            Outcome::ExecuteLocally | Outcome::Late => session.answer(tag, Answer::NotReady),
-            Outcome::Revoked => session.end(),
+            ForwardOutcome::ExecuteLocally | ForwardOutcome::NoOwner => session.answer(tag, Answer::NotReady),
+            ForwardOutcome::Lost => session.end(),
             _ => unreachable!("{op:?} was neither cancelled nor throttled"),
         }
     }

@@ -17,7 +17,7 @@ use crate::backend::BackendError;
 use crate::job::Failure;
 use crate::reserve::queue::Reply;
 
-/// The result of an operation.
+/// The result of an operation on this daemon.
 #[derive(Debug)]
 pub enum Outcome {
     /// The backend completed the operation. A successful read carries its data.
@@ -42,12 +42,45 @@ pub enum Outcome {
     NotWriter,
     /// The result of a reservation request.
     Reserved(Reply),
-    /// The command was forwarded to the daemon that owns the LU, and this is that daemon's response.
-    Forwarded(Box<CommandResult>),
-    /// Forwarding the command to another daemon did not take place after all, so this daemon must handle the command.
+}
+
+/// The result of an attempt to have the LU's owner execute a command.
+#[derive(Debug)]
+pub enum ForwardOutcome {
+    /// The owner's response.
+    Response(Box<CommandResult>),
+    /// The command was not sent after all, so this daemon must handle it.
     ExecuteLocally,
-    /// A forwarded command was cancelled: by its initiator, by a reset, or because its session ended.
+    /// The command was cancelled: by its initiator, by a reset, or because its session ended.
     Cancelled,
+    /// No owner has taken the command in time. The initiator may send it again.
+    NoOwner,
+    /// The owner was found so late that newer commands may have overtaken the change, which was not sent.
+    Overtaken,
+    /// The session with the owner was lost, and the result is unknown. The initiator's session must be reset.
+    Lost,
+}
+
+/// An entry of an [`Inbox`].
+#[derive(Debug)]
+pub enum Completion {
+    /// This daemon has executed the task.
+    Local(Outcome),
+    /// This daemon has forwarded the task.
+    Forwarded(ForwardOutcome),
+}
+
+impl From<Outcome> for Completion {
+    #[inline]
+    fn from(outcome: Outcome) -> Self {
+        Self::Local(outcome)
+    }
+}
+
+impl From<ForwardOutcome> for Completion {
+    fn from(outcome: ForwardOutcome) -> Self {
+        Self::Forwarded(outcome)
+    }
 }
 
 impl From<Failure> for Outcome {
@@ -66,7 +99,7 @@ impl From<Failure> for Outcome {
 
 /// Queue of operation outcomes for one connection. It outlives the connection while operations are in flight.
 pub struct Inbox {
-    outcomes: RefCell<VecDeque<(TaskTag, Outcome)>>,
+    outcomes: RefCell<VecDeque<(TaskTag, Completion)>>,
     /// Wakes the connection's task, for new outcomes and any other event.
     pub notify: Arc<Notify>,
     /// iSCSI name of the logged-in initiator, for diagnostics.
@@ -92,7 +125,7 @@ impl Inbox {
     }
 
     /// Removes the next outcome and returns it with its task's tag.
-    pub fn pop(&self) -> Option<(TaskTag, Outcome)> {
+    pub fn pop(&self) -> Option<(TaskTag, Completion)> {
         self.outcomes.borrow_mut().pop_front()
     }
 
@@ -144,17 +177,17 @@ impl Inbox {
     pub fn spawn_outcome(
         self: &Rc<Self>,
         tag: TaskTag,
-        outcome: impl Future<Output = Outcome> + 'static,
+        outcome: impl Future<Output = impl Into<Completion>> + 'static,
     ) -> AbortHandle {
         let inbox = self.clone();
         tokio::task::spawn_local(async move { inbox.push(tag, outcome.await) }).abort_handle()
     }
 
-    pub(super) fn push(&self, tag: TaskTag, outcome: Outcome) {
+    pub(super) fn push(&self, tag: TaskTag, outcome: impl Into<Completion>) {
         if self.closed.get() {
             return;
         }
-        self.outcomes.borrow_mut().push_back((tag, outcome));
+        self.outcomes.borrow_mut().push_back((tag, outcome.into()));
         self.notify.notify_one();
     }
 }

@@ -21,7 +21,7 @@ use lusd_block::copy::abort::CopyAbort;
 use lusd_block::copy::{CHUNK_BYTES_MAX, RemoteAccess, StepFuture, StepOutcome};
 use lusd_block::job::Failure;
 use lusd_block::lu::Unit;
-use lusd_block::shard::inbox::Outcome;
+use lusd_block::shard::inbox::ForwardOutcome;
 use lusd_block::stale::Proof;
 use lusd_sam::{Cdb, Command, CommandResult, Residual, TaskAttribute};
 use lusd_scsi::opcode::BlockCommand;
@@ -104,7 +104,7 @@ impl RemoteLu {
             Err(_) => {
                 step.cancel.cancel();
                 match in_flight.await {
-                    Outcome::Cancelled if !self.abort.is_aborted() => {
+                    ForwardOutcome::Cancelled if !self.abort.is_aborted() => {
                         return Err(Failure::Check(Fault::CopyAborted.into()));
                     }
                     outcome => outcome,
@@ -112,11 +112,12 @@ impl RemoteLu {
             }
         };
         let mut answer = match outcome {
-            Outcome::Forwarded(answer) => answer,
-            Outcome::ExecuteLocally | Outcome::Late => return Ok(ControlFlow::Break(StepOutcome::NotServed)),
-            Outcome::Cancelled => return Err(Failure::Aborted),
-            Outcome::Revoked => return Err(Failure::Revoked),
-            outcome => unreachable!("unexpected outcome {outcome:?} for a step of a copy"),
+            ForwardOutcome::Response(answer) => answer,
+            ForwardOutcome::ExecuteLocally | ForwardOutcome::NoOwner | ForwardOutcome::Overtaken => {
+                return Ok(ControlFlow::Break(StepOutcome::NotServed));
+            }
+            ForwardOutcome::Cancelled => return Err(Failure::Aborted),
+            ForwardOutcome::Lost => return Err(Failure::Revoked),
         };
         // An owner before 0.7 sends no report, and shows a reset only by its unit attention.
         let report = take_report(&mut answer).inspect(|report| _ = unit.learn_barriers(*report));

@@ -16,7 +16,7 @@ use lus_map::{InstanceKey, LuId};
 use lusd_block::barrier::{Arrival, BarrierReport};
 use lusd_block::cancel::{CancelToken, FinishGuard};
 use lusd_block::lu::Unit;
-use lusd_block::shard::inbox::Outcome;
+use lusd_block::shard::inbox::ForwardOutcome;
 use lusd_block::stale::limits::{PEER_RELEASE_TIMEOUT, STALL_BOUND, usable_age};
 use lusd_block::stale::{Proof, is_older};
 use lusd_block::waiters::Urgency;
@@ -250,7 +250,7 @@ impl Forwarder {
     }
 
     /// Forwards a command to the LU's owner and returns its outcome.
-    pub async fn forward(self: Rc<Self>, forwarded: ForwardedCommand) -> Outcome {
+    pub async fn forward(self: Rc<Self>, forwarded: ForwardedCommand) -> ForwardOutcome {
         let ForwardedCommand {
             ref unit, ref command, is_repeatable, proof, ordered_until, ref cancel, ..
         } = forwarded;
@@ -266,18 +266,18 @@ impl Forwarder {
                 Err(outcome) => return outcome,
             };
             if ordered_until.is_some_and(|until| clock::now() > until) {
-                return Outcome::Moved;
+                return ForwardOutcome::Overtaken;
             }
-            let Some(owner) = found else { return Outcome::ExecuteLocally };
+            let Some(owner) = found else { return ForwardOutcome::ExecuteLocally };
             // The owner may have started after the announcement of a reset that its predecessor could not store.
             if !is_repeatable && unit.barriers.has_reset_since(forwarded.arrival) {
-                return Outcome::Cancelled;
+                return ForwardOutcome::Cancelled;
             }
             // An owner before 0.6 would not let a read with an old proof wait at its gate.
             let proof = if is_repeatable { Proof::acknowledged(clock::now()) } else { proof };
             if proof.is_confirmation && self.router.ignores_confirmed_flag(&owner) {
                 // The owner would execute the write even if its host has written newer data since the R2T.
-                return Outcome::Late;
+                return ForwardOutcome::NoOwner;
             }
             let Some(note) = self.command_header(&owner, &forwarded, proof).map(note) else {
                 self.forget(unit, &owner);
@@ -286,11 +286,11 @@ impl Forwarder {
             let session = self.session(&owner);
             let sent = session.submit(Command { note: Some(note), ..command.clone() });
             let Some(reply) = reply_or_abort(&*session, sent, command.lun, cancel).await else {
-                return Outcome::Cancelled;
+                return ForwardOutcome::Cancelled;
             };
             match reply {
                 Reply::Response(answer) if answer.status != NOT_HERE => {
-                    return Outcome::Forwarded(Box::new(answer));
+                    return ForwardOutcome::Response(Box::new(answer));
                 }
                 Reply::Response(_) => {
                     self.owner_cache(&unit.id).last_found.borrow_mut().take_if(|last| *last == owner);
@@ -298,7 +298,7 @@ impl Forwarder {
                 }
                 Reply::Unsent => self.forget(unit, &owner),
                 Reply::Lost if is_repeatable => self.forget(unit, &owner),
-                Reply::Lost => return Outcome::Revoked,
+                Reply::Lost => return ForwardOutcome::Lost,
             }
         }
     }
@@ -309,14 +309,14 @@ impl Forwarder {
         self: &Rc<Self>,
         controller: &Controller,
         forwarded: &ForwardedCommand,
-    ) -> Result<Outcome, Outcome> {
+    ) -> Result<ForwardOutcome, ForwardOutcome> {
         let (ForwardedCommand { unit, command, cancel, .. }, until) = (forwarded, forwarded.deadline());
         let (cache, lun) = (self.owner_cache(&unit.id), command.lun);
         loop {
             let found = self.await_owner(forwarded).await?;
-            let Some(owner) = found else { return Ok(Outcome::ExecuteLocally) };
+            let Some(owner) = found else { return Ok(ForwardOutcome::ExecuteLocally) };
             if controller.has_ended() {
-                return Err(Outcome::Late);
+                return Err(ForwardOutcome::NoOwner);
             }
             let proven = controller.proven(clock::now());
             let Some(note) = self.command_header(&owner, forwarded, Proof::acknowledged(proven)).map(note)
@@ -334,7 +334,7 @@ impl Forwarder {
                 let _ =
                     tokio::time::timeout(PEER_RELEASE_TIMEOUT, Box::pin(self.reach_owner(unit, lun))).await;
             }
-            match reply.ok_or(Outcome::Cancelled)? {
+            match reply.ok_or(ForwardOutcome::Cancelled)? {
                 Reply::Response(answer) if answer.status == NOT_WRITER => {
                     let acquire = cache.role.acquire(attempts, controller, &*session, lun, role_note);
                     bounded(until, cancel, Box::pin(acquire)).await?;
@@ -349,12 +349,12 @@ impl Forwarder {
                     bounded(until, cancel, controller.proof_after(proven)).await?;
                 }
                 Reply::Response(answer) if answer.status != NOT_HERE => {
-                    return Ok(Outcome::Forwarded(Box::new(answer)));
+                    return Ok(ForwardOutcome::Response(Box::new(answer)));
                 }
                 Reply::Response(_) | Reply::Unsent => self.forget(unit, &owner),
                 Reply::Lost if opcode::is_read_or_write(&command.cdb) => {}
                 // A second execution may have another result, so the host decides.
-                Reply::Lost => return Err(Outcome::Late),
+                Reply::Lost => return Err(ForwardOutcome::NoOwner),
             }
         }
     }
@@ -376,12 +376,12 @@ impl Forwarder {
     async fn await_owner(
         self: &Rc<Self>,
         forwarded: &ForwardedCommand,
-    ) -> Result<Option<InstanceKey>, Outcome> {
+    ) -> Result<Option<InstanceKey>, ForwardOutcome> {
         let (&ForwardedCommand { ref unit, ref command, timeout_start, ref cancel, .. }, until) =
             (forwarded, forwarded.deadline());
         // A peer that keeps accepting probes but rejecting the command must not delay the command forever.
         if tokio::time::Instant::now() >= until {
-            return Err(Outcome::Late);
+            return Err(ForwardOutcome::NoOwner);
         }
         let give_up = async {
             let cache = self.owner_cache(&unit.id);
@@ -398,9 +398,9 @@ impl Forwarder {
         };
         tokio::select! {
             biased;
-            () = cancel.wait_cancelled() => Err(Outcome::Cancelled),
+            () = cancel.wait_cancelled() => Err(ForwardOutcome::Cancelled),
             found = self.owner_of(unit, command.lun) => Ok(found),
-            () = give_up => Err(Outcome::Late),
+            () = give_up => Err(ForwardOutcome::NoOwner),
         }
     }
 
@@ -628,14 +628,14 @@ async fn bounded<T>(
     until: tokio::time::Instant,
     cancel: &CancelToken,
     step: impl Future<Output = T>,
-) -> Result<T, Outcome> {
+) -> Result<T, ForwardOutcome> {
     if tokio::time::Instant::now() >= until {
-        return Err(Outcome::Late);
+        return Err(ForwardOutcome::NoOwner);
     }
     tokio::select! {
         biased;
-        () = cancel.wait_cancelled() => Err(Outcome::Cancelled),
-        result = tokio::time::timeout_at(until, step) => result.map_err(|_| Outcome::Late),
+        () = cancel.wait_cancelled() => Err(ForwardOutcome::Cancelled),
+        result = tokio::time::timeout_at(until, step) => result.map_err(|_| ForwardOutcome::NoOwner),
     }
 }
 

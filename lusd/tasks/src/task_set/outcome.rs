@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use lusd_block::backend::BackendError;
 use lusd_block::reserve::Reply;
-use lusd_block::shard::inbox::Outcome;
+use lusd_block::shard::inbox::{Completion, Outcome};
 use lusd_sam::{TaskTag, Transport};
 use tracing::warn;
 
@@ -18,20 +18,22 @@ impl Tasks {
     pub(super) fn outcome(
         &mut self,
         tag: TaskTag,
-        outcome: Outcome,
+        completion: Completion,
         cx: &mut TaskContext<'_, impl Transport>,
     ) -> Result<(), Lost> {
         let Some((mut task, state)) = self.table.take(tag) else { return Ok(()) };
         self.jobs.remove(tag);
-        match (state, outcome) {
-            (State::Forwarded, outcome) => self.complete_forwarded(task, outcome, cx)?,
+        match (state, completion) {
+            (State::Forwarded, Completion::Forwarded(outcome)) => {
+                self.complete_forwarded(task, outcome, cx)?
+            }
             // The other daemon has finished or dropped the copy's step, or is dead. The result does not matter.
             (State::Cancelling(end), _) => {
                 self.confirm_view();
                 self.end(task, *end, cx);
             }
-            (_, Outcome::Revoked) => return Err(Lost),
-            (State::Running(_), Outcome::Reserved(Reply::Displaced)) => {
+            (_, Completion::Local(Outcome::Revoked)) => return Err(Lost),
+            (State::Running(_), Completion::Local(Outcome::Reserved(Reply::Displaced))) => {
                 // Later commands have not waited for this one.
                 let may_follow =
                     self.nexus.returns_commands() || !cx.is_late(&task.stamp) && !task.is_served();
@@ -40,7 +42,7 @@ impl Tasks {
                     Err(end) => self.end(task, end, cx),
                 }
             }
-            (State::Running(operation), outcome) => {
+            (State::Running(operation), Completion::Local(outcome)) => {
                 // The response fence is required for PREEMPT AND ABORT (RFC 7143 4.2.2.3.4), and allowed for the others.
                 let is_fenced = matches!(outcome, Outcome::Reserved(Reply::Answer(Ok(()))));
                 let end = self.conclude(&task, operation, outcome, cx);

@@ -10,7 +10,7 @@ use lusd_block::barrier::Arrival;
 use lusd_block::copy::RemoteAccess;
 use lusd_block::copy::abort::CopyAbort;
 use lusd_block::lu::Unit;
-use lusd_block::shard::inbox::Outcome;
+use lusd_block::shard::inbox::ForwardOutcome;
 use lusd_block::stale::limits::{ANSWER_REPORT_INTERVAL, RECORD_DELAY, copy_ping_age, usable_age};
 use lusd_block::stale::{Proof, is_older};
 use lusd_sam::{Command, CommandResult, TaskAttribute, Transport};
@@ -180,10 +180,11 @@ impl Tasks {
     pub(super) fn complete_forwarded(
         &mut self,
         mut task: Task,
-        mut outcome: Outcome,
+        mut outcome: ForwardOutcome,
         cx: &mut TaskContext<'_, impl Transport>,
     ) -> Result<(), Lost> {
-        let report = if let Outcome::Forwarded(answer) = &mut outcome { take_report(answer) } else { None };
+        let report =
+            if let ForwardOutcome::Response(answer) = &mut outcome { take_report(answer) } else { None };
         if report.is_some_and(|report| task.unit.learn_barriers(report)) {
             cx.shard.service.note_reset();
         }
@@ -210,34 +211,35 @@ impl Tasks {
         };
         let next = match outcome {
             _ if let Some(end) = cancelled => Err(end),
-            Outcome::Revoked => return Err(Lost),
-            Outcome::Forwarded(answer)
+            ForwardOutcome::Lost => return Err(Lost),
+            ForwardOutcome::Response(answer)
                 if !self.nexus.profile().has_unit_attentions && is_attention(&answer) =>
             {
                 cx.proto.report(task.wire_lun(), &answer.sense);
                 Ok(())
             }
-            Outcome::Forwarded(answer) if self.is_duplicate_attention(&task, &answer, knows_reset, cx) => {
+            ForwardOutcome::Response(answer)
+                if self.is_duplicate_attention(&task, &answer, knows_reset, cx) =>
+            {
                 self.restart(&mut task, cx)
             }
-            Outcome::Forwarded(answer) if is_returned(&answer, MOVED) => Err(Refusal::Moved.into()),
-            Outcome::Forwarded(answer) if is_returned(&answer, UNCONFIRMED) && !task.is_overtaken() => {
+            ForwardOutcome::Response(answer) if is_returned(&answer, MOVED) => Err(Refusal::Moved.into()),
+            ForwardOutcome::Response(answer) if is_returned(&answer, UNCONFIRMED) && !task.is_overtaken() => {
                 task.attempt.iter_mut().for_each(|attempt| attempt.needs_answer = true);
                 self.restart(&mut task, cx)
             }
-            Outcome::Forwarded(answer) => {
+            ForwardOutcome::Response(answer) => {
                 if [Status::TaskSetFull as u8, Status::Busy as u8].contains(&answer.status) {
                     self.qos.shrink_window(&task.unit, cx);
                 }
                 Err(End::Relayed(answer))
             }
             // The local sense data of TEST UNIT READY reports the state of the path.
-            Outcome::Late if opcode::is_test_unit_ready(&task.cdb) => self.plan_here(&mut task, cx),
-            Outcome::Late => Err(Refusal::NoOwner.into()),
-            Outcome::Cancelled => Err(Refusal::Aborted.into()),
-            Outcome::ExecuteLocally if !task.is_overtaken() => Ok(()),
-            Outcome::ExecuteLocally | Outcome::Moved => Err(Refusal::Moved.into()),
-            _ => unreachable!("outcome of a local operation for a forwarded task"),
+            ForwardOutcome::NoOwner if opcode::is_test_unit_ready(&task.cdb) => self.plan_here(&mut task, cx),
+            ForwardOutcome::NoOwner => Err(Refusal::NoOwner.into()),
+            ForwardOutcome::Cancelled => Err(Refusal::Aborted.into()),
+            ForwardOutcome::ExecuteLocally if !task.is_overtaken() => Ok(()),
+            ForwardOutcome::ExecuteLocally | ForwardOutcome::Overtaken => Err(Refusal::Moved.into()),
         };
         match next {
             Ok(()) => self.resume(task, cx),
