@@ -96,6 +96,7 @@ impl IscsiService {
         let peer_protocol = lusd_iscsi::Config {
             nop_interval: PING_INTERVAL,
             nop_timeout: PING_INTERVAL,
+            data_out_ping_delay: Duration::ZERO,
             ..(*limits.protocol).clone()
         };
         Arc::new(Self {

@@ -60,6 +60,9 @@ pub struct Config {
     /// Time to wait for any input after a ping before closing the connection. The default of 10 s matches how long
     /// hosts tolerate an unresponsive target (Linux: 5 + 5 s).
     pub nop_timeout: Duration,
+    /// While the initiator owes write data, a periodic ping needs this much silence. The data shows that it is alive, and
+    /// libiscsi 1.19 drops its connection if it gets a ping while it has Data-Out queued.
+    pub data_out_ping_delay: Duration,
     /// Time that a write may wait without receiving any of its outstanding data before the connection is closed.
     pub data_out_timeout: Duration,
     /// Idle time after which a discovery session is closed.
@@ -107,6 +110,7 @@ impl Default for Config {
             login_timeout: Duration::from_secs(15),
             nop_interval: Duration::from_secs(1),
             nop_timeout: Duration::from_secs(10),
+            data_out_ping_delay: Duration::from_secs(3),
             data_out_timeout: Duration::from_secs(30),
             discovery_timeout: Duration::from_secs(60),
             staging_bytes: 64 << 10,

@@ -13,6 +13,9 @@ use crate::session::tasks::TaskState;
 /// all the others.
 const SHARED_NOP_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// Interval at which a ping is considered again that [`Config::data_out_ping_delay`] has postponed.
+const POSTPONED_PING_INTERVAL: Duration = Duration::from_millis(250);
+
 /// Extra time allowed after the deadline when the target has asked the initiator to log out.
 const LOGOUT_GRACE: Duration = Duration::from_secs(1);
 
@@ -151,9 +154,21 @@ impl Connection {
             self.timers.idle = Some(idle_at);
         } else if self.session_type == SessionType::Discovery {
             self.close_for(CloseReason::DiscoveryTimeout);
+        } else if now < last + self.config.data_out_ping_delay
+            && !self.session.window.has_others()
+            && self.awaits_data()
+        {
+            self.timers.idle = Some(now + POSTPONED_PING_INTERVAL);
         } else {
             self.send_ping();
         }
+    }
+
+    fn awaits_data(&mut self) -> bool {
+        let mut tasks = self.session.tasks.iter_mut();
+        tasks.any(
+            |task| matches!(&task.state, TaskState::Receiving(transfer) if transfer.has_outstanding_data()),
+        )
     }
 
     /// Sends a ping now, unless one is outstanding. The reply acknowledges the statuses that the initiator has

@@ -582,3 +582,18 @@ fn response_waits_for_the_last_unsolicited_data_and_is_dropped_by_a_successful_a
         assert_eq!(peer.pdus().len(), usize::from(!is_aborted));
     }
 }
+
+#[test]
+fn initiator_that_owes_write_data_is_pinged_only_after_3_s_of_silence() {
+    let mut peer = Peer::logged_in(Config::default(), UNSOLICITED_KEYS);
+    let command = ScsiCommand { is_final: false, ..peer.write_command(20_000) };
+    let tag = peer.start(&command, &[]);
+    peer.accept(tag, 20_000);
+    for data_sn in 0..3 {
+        peer.data_out(&unsolicited(&command, data_sn, data_sn * 512, false), &pattern(512));
+        peer.advance_time(Duration::from_secs(2));
+        peer.no_pdu();
+    }
+    peer.advance_time(Duration::from_millis(1500));
+    assert_eq!(peer.pdu().opcode(), Opcode::NopIn);
+}
