@@ -54,7 +54,8 @@ pub(crate) const ATTACKS: &[(&str, Bound, Attack)] = &[
     ("task management, unread", bound(SESSIONS, SESSION, 0), task_management),
     ("command numbers out of range", bound(SESSIONS, SESSION, 0), numbers),
     ("longest headers and segments", bound(SESSIONS, SESSION, 0), lengths),
-    ("R2Ts that are not answered", bound(FEW, SESSION, FEW), unanswered),
+    // The unsolicited data of the waiting writes has a limit of its own.
+    ("R2Ts that are not answered", bound(FEW, SESSION, 2 * FEW), unanswered),
     ("reads that are not read", bound(FEW, SESSION, FEW), unread),
     ("half-closed with reads in flight", bound(FEW, SESSION, FEW), half_closed),
 ];

@@ -22,12 +22,23 @@ use crate::refusal::Refusal;
 const SLOW_LU_MEMORY_DIVISOR: usize = 4;
 /// A buffer up to this size is exempt from that rule, so that a heartbeat does not wait behind large commands.
 const SMALL_BUFFER_BYTES: usize = 64 << 10;
+/// A large write waits while its connection has requested this many bytes that have not arrived. Acknowledgements and
+/// answers to pings queue behind that data, so on a slow link more of it would make every write late.
+const REQUESTED_BYTES_MAX: usize = 4 << 20;
+/// The most bytes that one write counts towards that limit: the default length of an R2T.
+const BURST_BYTES: usize = 1 << 20;
 
 impl Task {
     /// Returns the bytes of Data-Out that may arrive while the task waits for its buffer.
     #[inline]
     pub(super) fn unsolicited_bytes(&self) -> usize {
         self.write_len.min(self.unsolicited_len) as usize
+    }
+
+    /// Returns the bytes that the task counts towards [`REQUESTED_BYTES_MAX`] once it has its buffer.
+    fn request_bytes(&self) -> usize {
+        let is_exempt = self.intake == Intake::Complete || self.write_len as usize <= SMALL_BUFFER_BYTES;
+        if is_exempt { 0 } else { (self.write_len as usize - self.unsolicited_bytes()).min(BURST_BYTES) }
     }
 
     /// Returns true if a wait would save no memory.
@@ -69,7 +80,10 @@ impl Tasks {
         let share = cx.memory.of(task.unit.data_pool());
         let whole = if task.lacks_only_unsolicited() {
             try_charge_now(task, &share)
-        } else if task.stamp.is_throttled {
+        } else if task.stamp.is_throttled
+            || task.request_bytes() > 0
+                && (self.table.lacks_memory || self.requested_bytes() >= REQUESTED_BYTES_MAX)
+        {
             None
         } else if task.plan.is_none() {
             self.try_charge_rest(task, &share, cx)
@@ -81,6 +95,12 @@ impl Tasks {
         let charge = whole.or_else(|| share.try_charge_backlog(task.unsolicited_bytes(), task.hangs_here()));
         task.add_charge(charge.ok_or_else(|| self.lack_of_memory(task, cx))?);
         Ok(())
+    }
+
+    fn requested_bytes(&self) -> usize {
+        let receiving =
+            self.table.iter().filter(|(_, state)| matches!(state, State::Waiting(Wait::DataOut, _)));
+        receiving.map(|(task, _)| task.request_bytes()).sum()
     }
 
     /// Decides whether a command without memory for its unsolicited data may pause the connection's input.
@@ -186,8 +206,13 @@ impl Tasks {
     fn charge_in_order(&mut self, cx: &mut TaskContext<'_, impl Transport>) {
         // Local tasks queue by Ceph pool and by whether their LU is unresponsive. These queues have a task that must go first.
         let mut exhausted: SmallVec<[(PoolId, bool); 4]> = SmallVec::new();
+        let mut requested = self.requested_bytes();
         for tag in self.table.select(|_, state| matches!(state, State::Waiting(Wait::Memory, _))) {
             let Some((task, _)) = self.table.get(tag) else { continue };
+            if task.request_bytes() > 0 && requested >= REQUESTED_BYTES_MAX {
+                self.table.lacks_memory = true;
+                continue;
+            }
             let queue =
                 task.plan.is_some().then(|| (task.unit.data_pool(), task.unit.slow_ops.is_unresponsive()));
             // The LU's pool may have become known since the first charge, which must be joined with this one.
@@ -215,6 +240,7 @@ impl Tasks {
             };
             let (mut task, _) = self.table.take(tag).expect("found above");
             task.add_charge(more);
+            requested += task.request_bytes();
             if task.intake == Intake::Receiving {
                 cx.proto.solicit(tag);
             }

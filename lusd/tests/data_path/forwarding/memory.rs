@@ -123,6 +123,8 @@ fn full_window_of_large_writes_waits_for_memory_at_the_owner_and_at_a_forwarder(
 fn write_waits_for_memory_beyond_the_timeout_while_older_ones_succeed() {
     for daemon in [0, 1] {
         let cluster = Cluster::start(&limits_for_three_commands());
+        // A late write must be newer than the disk's owner.
+        clock::coarsely(|| clock::pass(Duration::from_secs(1)));
         let mut host = cluster.gateways[daemon].session();
         host.answers_r2t = false;
         for i in 0..20 {
@@ -135,5 +137,18 @@ fn write_waits_for_memory_beyond_the_timeout_while_older_ones_succeed() {
             host.answer_r2t(&r2t);
             host.answer(r2t.tag()).good();
         }
+    }
+}
+
+#[test]
+fn connection_requests_4_mib_at_a_time_and_lets_small_writes_pass() {
+    let (cluster, large) = (Cluster::start(&limits()), Command::write(0, &vec![1; 1 << 20]));
+    for gateway in &cluster.gateways[..2] {
+        let mut host = gateway.session();
+        host.answers_r2t = false;
+        let tags = [(); 6].map(|()| host.submit(&large));
+        let small = host.submit(&Command::write(4096, &pattern(1, 4096)));
+        host.assert_stays_quiet();
+        assert_eq!(Vec::from_iter(host.r2ts.iter().map(|r2t| r2t.tag())), [&tags[..4], &[small]].concat());
     }
 }
