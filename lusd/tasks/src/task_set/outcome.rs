@@ -95,6 +95,8 @@ fn end_of(task: &Task, Operation { offset, writes, .. }: Operation, outcome: Out
             return check.into();
         }
         Outcome::Miscompare(byte) => lusd_scsi::BackendError::Miscompare(byte),
+        // A full pool refuses every write, and the back end logs that once.
+        Outcome::Done(Err(BackendError::NoSpace)) => lusd_scsi::BackendError::NoSpace,
         Outcome::Done(Err(error)) => {
             warn!(lu = %task.unit.name, lun = %task.lun, ?error, writes, "a command failed in the backend");
             scsi_error(error, writes)
