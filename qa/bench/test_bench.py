@@ -48,8 +48,9 @@ class Rows(unittest.TestCase):
         wanted = [f"{b}-4k-{op}-qd{d}" for b in ("null", "ram", "rbd") for op in ("randread", "randwrite") for d in (1, 32)]
         wanted += [f"{b}-256k-{op}-qd8" for b in ("null", "ram", "rbd") for op in ("read", "write")] + ["null-4k-randread-qd16-s4", "rbd-4k-randrw-qd32"]
         wanted += ["rbd-4k-randrw-qd32-r1000", "rbd-clone-4k-randread-qd32", "rbd-ec-4k-randread-qd32", "rbd-ec-256k-read-qd8"]
+        wanted += ["rbd-4k-randrw-qd16", "rbd-4k-randwrite-qd1-busy", *(f"rbd-{kib}k-write-qd128" for kib in (512, 1024, 4096))]
         self.assertEqual(sorted(names), sorted(wanted))
-        self.assertEqual(len(names), 24)
+        self.assertEqual(len(names), 29)
 
     def test_every_name_comes_back(self):
         for row in rows.ROWS:
@@ -57,7 +58,7 @@ class Rows(unittest.TestCase):
 
     def test_what_is_no_row(self):
         bad = ["", "null", "null-4k-randread", "disk-4k-randread-qd1", "null-4k-trim-qd1", "null-4k-randread-qd0", "null-4k-randread-qd129", "null-3k-randread-qd1"]
-        bad += ["null-4k-randread-qd1-s1", "null-4k-randread-qd1-s0", "null-4k-randread-qd01", "null-4k-randread-qd1-s65", "null-4m-read-qd1", "null-2048k-read-qd1", "x null-4k-randread-qd1"]
+        bad += ["null-4k-randread-qd1-s1", "null-4k-randread-qd1-s0", "null-4k-randread-qd01", "null-4k-randread-qd1-s65", "null-4m-read-qd1", "null-8192k-read-qd1", "null-4k-read-qd1-busy", "x null-4k-randread-qd1"]
         for name in bad:
             with self.assertRaises(rows.BadRow, msg=name):
                 Row.parse(name)
@@ -71,7 +72,7 @@ class Rows(unittest.TestCase):
         self.assertEqual([row.name for row in rows.choose(["rbd-8k-randread-qd64-s2"])], ["rbd-8k-randread-qd64-s2"])
 
     def test_what_fits_nothing_is_an_error(self):
-        for pattern in ("rbd-5*", "rbd", "null-4k-randread-qd1000"):
+        for pattern in ("rbd-7*", "rbd", "null-4k-randread-qd1000"):
             with self.assertRaises(rows.BadRow, msg=pattern):
                 rows.choose([pattern])
 

@@ -48,6 +48,10 @@ GOALS = (
     Goal("rbd-256k-read-qd8", "ratio", "lusd/tgt", False, 1.25),
     Goal("rbd-4k-randrw-qd32", "ratio", "lusd/tgt", False, 1.4),
     *(Goal(row, what, "lusd/tgt", True, 1.0) for row in ("rbd-4k-randrw-qd32", "rbd-4k-randrw-qd32-r1000") for what in ("p99", "write-p99")),
+    Goal("rbd-4k-randrw-qd16", "p99", "lusd/tgt", True, 1.0),
+    Goal("rbd-1024k-write-qd128", "ratio", "lusd/tgt", False, 1.0),
+    # At depth 1, half of the IOPS is twice the mean latency.
+    Goal("rbd-4k-randwrite-qd1-busy", "ratio", "lusd/tgt", False, 0.5),
     Goal("rbd-256k-write-qd8", "ratio", "lusd/tgt", False, 1.05),
     Goal("rbd-256k-write-qd8", "p99", "lusd/tgt", True, 1.0),
     Goal("rbd-4k-randwrite-qd1", "ratio", "lusd/tgt", False, 1.1),

@@ -1,11 +1,12 @@
 """One measurement: a load on one side, and what it cost whom."""
 
+import contextlib
 import time
 
 import qa
 from relay import Switch
 
-from bench import nvme, probe, threads
+from bench import neighbour, nvme, probe, threads
 from bench.rows import RBD_BACKENDS, ROWS
 from bench.sides import Side
 
@@ -70,14 +71,15 @@ def _measure(row, side, load, runtime, osds, watch):
     counters = side.counters()
     threads_before = threads.snapshot(side.pid) if side.pid else {}
     before = _snapshot(side, osds)
-    outcome = load.run(row, side, runtime, look)
+    with neighbour.writing(load.binary, side.busy_url, runtime) if row.busy else contextlib.nullcontext():
+        outcome = load.run(row, side, runtime, look)
     spent = {name: value - before[name] for name, value in _snapshot(side, osds).items()}
     threads_after = threads.snapshot(side.pid) if side.pid else {}
     jobs = [outcome.job[direction] for direction in row.directions]
     qa.require(all(job["total_ios"] > 0 for job in jobs), f"{row.name} on {side.name}: no request ended")
     ios, iops, bytes_per_s = (sum(job[key] for job in jobs) for key in ("total_ios", "iops", "bw_bytes"))
     latency, runtime_s = jobs[0]["lat_ns"], jobs[0]["runtime"] / 1e3  # a mixed row shows the latency of its reads
-    sessions = row.sessions * (nvme.CONNECTIONS if side.nvme_host else 1) if side.portal else 0
+    sessions = (row.sessions + row.busy) * (nvme.CONNECTIONS if side.nvme_host else 1) if side.portal else 0
     qa.require(seen["connections"] == sessions, f"{row.name} on {side.name}: {seen['connections']} connections at {side.portal}, not {sessions}")
     depth = sum(job["iops"] * job["lat_ns"]["mean"] for job in jobs) / 1e9
     wanted = row.depth * row.sessions

@@ -1,4 +1,4 @@
-"""The bench's rows: `<backend>-<block>-<op>-qd<depth>[-s<sessions>][-r<IOPS>]`."""
+"""The bench's rows: `<backend>-<block>-<op>-qd<depth>[-s<sessions>][-r<IOPS>][-busy]`."""
 
 import dataclasses
 import fnmatch
@@ -10,10 +10,11 @@ OPS = ("randread", "randwrite", "randrw", "read", "write")
 MIXED_READ_PERCENT = 70  # of a randrw row
 DEPTH_MAX = 128  # commands of one session; lusd's window
 SESSIONS_MAX = 64
-BLOCK_KIB_MAX = 1024  # lusd's MaxBurstLength: one command is one burst for every target
+BLOCK_KIB_MAX = 4096  # one RBD object
+NVME_BLOCK_MAX = 1 << 20  # bytes; lusd's MDTS
 SIZE = 256 << 20  # bytes that every row reads or writes in; images and files are as large
 
-_NAME = re.compile(r"(?P<backend>[a-z-]+)-(?P<kib>[1-9]\d*)k-(?P<op>[a-z]+)-qd(?P<depth>[1-9]\d*)(-s(?P<sessions>[1-9]\d*))?(-r(?P<rate>[1-9]\d{0,5}))?")
+_NAME = re.compile(r"(?P<backend>[a-z-]+)-(?P<kib>[1-9]\d*)k-(?P<op>[a-z]+)-qd(?P<depth>[1-9]\d*)(-s(?P<sessions>[1-9]\d*))?(-r(?P<rate>[1-9]\d{0,5}))?(?P<busy>-busy)?")
 
 
 class BadRow(ValueError):
@@ -30,19 +31,22 @@ class Row:
     depth: int
     sessions: int = 1
     rate: int = 0  # IOPS of each session in an open loop; 0 for a closed loop
+    busy: bool = False  # another host saturates a second disk meanwhile
 
     @classmethod
     def parse(cls, name):
         """The row of a name; BadRow where it is not spelt as `name` spells it, or is out of bounds."""
         found = _NAME.fullmatch(name)
         if not found:
-            raise BadRow(f"{name}: not <backend>-<block>k-<op>-qd<depth>[-s<sessions>][-r<IOPS>]")
+            raise BadRow(f"{name}: not <backend>-<block>k-<op>-qd<depth>[-s<sessions>][-r<IOPS>][-busy]")
         kib, depth, sessions = int(found["kib"]), int(found["depth"]), int(found["sessions"] or 1)
-        row = cls(found["backend"], kib << 10, found["op"], depth, sessions, int(found["rate"] or 0))
+        row = cls(found["backend"], kib << 10, found["op"], depth, sessions, int(found["rate"] or 0), bool(found["busy"]))
         if row.backend not in BACKENDS or row.op not in OPS:
             raise BadRow(f"{name}: backends are {', '.join(BACKENDS)}, operations {', '.join(OPS)}")
         if depth > DEPTH_MAX or sessions > SESSIONS_MAX or kib > BLOCK_KIB_MAX or kib & (kib - 1):
             raise BadRow(f"{name}: at most qd{DEPTH_MAX} and s{SESSIONS_MAX}; blocks are powers of two up to {BLOCK_KIB_MAX}k")
+        if row.busy and row.backend != "rbd":
+            raise BadRow(f"{name}: only rbd rows have a busy host")
         if row.name != name:
             raise BadRow(f"{name}: is spelt {row.name}")
         return row
@@ -52,7 +56,7 @@ class Row:
         """The row's name."""
         sessions = f"-s{self.sessions}" if self.sessions > 1 else ""
         rate = f"-r{self.rate}" if self.rate else ""
-        return f"{self.backend}-{self.block >> 10}k-{self.op}-qd{self.depth}{sessions}{rate}"
+        return f"{self.backend}-{self.block >> 10}k-{self.op}-qd{self.depth}{sessions}{rate}{'-busy' if self.busy else ''}"
 
     @property
     def writes(self):
@@ -86,6 +90,9 @@ def _table():
         if backend == "rbd":
             yield Row(backend, 4 << 10, "randrw", 32)
             yield Row(backend, 4 << 10, "randrw", 32, rate=1000)
+            yield Row(backend, 4 << 10, "randrw", 16)
+            yield from (Row(backend, kib << 10, "write", DEPTH_MAX) for kib in (512, 1024, 4096))
+            yield Row(backend, 4 << 10, "randwrite", 1, busy=True)
     yield Row("rbd-clone", 4 << 10, "randread", 32)
     yield Row("rbd-ec", 4 << 10, "randread", 32)
     yield Row("rbd-ec", 256 << 10, "read", 8)

@@ -12,7 +12,7 @@ import qa
 from tgt import Tgt
 
 from bench import native, nvme, osds
-from bench.rows import BACKENDS, RBD_BACKENDS, SIZE
+from bench.rows import BACKENDS, NVME_BLOCK_MAX, RBD_BACKENDS, SIZE
 from bench.spdk import Spdk
 
 NULL_SIZE = 1 << 40  # tgt's null device has this size and no other
@@ -64,6 +64,7 @@ class Side:
     polls = False  # whether it uses a whole core whatever it does
     nvme_host: nvme.Host | None = None  # replaces the iSCSI clients for an NVMe side
     load_options: tuple[str, ...] = ()  # for lus-load
+    busy_url: str | None = None  # the second disk of a -busy row
 
     def __init__(self, name, pid=None, url=None, image=None, env=None):
         self.name, self.pid, self.url, self.image, self.env = name, pid, url, image, env
@@ -151,8 +152,8 @@ class SpdkSide(Side):
 class Bench:
     """What the sides are made from: the cluster (None: none is needed), a folder for files, SPDK's program."""
 
-    def __init__(self, cluster, folder, spdk=None, librbd=None, lus_load: pathlib.Path | None = None):
-        self.lus_load = lus_load
+    def __init__(self, cluster, folder, spdk=None, librbd=None, lus_load: pathlib.Path | None = None, has_busy_rows: bool = False):
+        self.lus_load, self.has_busy_rows = lus_load, has_busy_rows
         self.cluster, self.folder, self.spdk, self.librbd_options = cluster, pathlib.Path(folder), spdk, librbd or LIBRBD
         self.conf = _librbd_conf(cluster, self.folder, self.librbd_options) if cluster else None
 
@@ -189,7 +190,7 @@ class Bench:
         qa.require(len(daemons) == 1, f"the bench needs a cluster with one LUS daemon, this one has {len(daemons)}: the LU may be placed on any")
         is_nvme = name in NVME_SIDES
         lun = 1 if is_nvme else 0
-        with (self._subsystem if is_nvme else self.cluster.target)(f"bench-{name}-{backend}") as target, self._image(name, backend):
+        with (self._subsystem if is_nvme else self.cluster.target)(f"bench-{name}-{backend}") as target, self._image(name, backend), self._busy_image(name, backend) as busy:
             try:
                 if backend in RBD_BACKENDS:
                     self.cluster.lus("lu", "add", _image(name))
@@ -198,6 +199,10 @@ class Bench:
                     target.create(f"{backend}:qa-bench-{name}", f"{({'null': NULL_SIZE, 'ram': SIZE}[backend]) >> 20}M", lun=lun)
                 url = f"nvme://{self.cluster.env['LUS_NVME_PORTALS']}/{target.iqn}/{lun}" if is_nvme else target.url(lun, portal=daemons[0].portal)
                 with self._lusd_side(name, backend, daemons[0], url) as side:
+                    if busy:
+                        self.cluster.lus("lu", "add", busy)
+                        target.map(busy, lun + 1)
+                        side.busy_url = target.url(lun + 1, portal=daemons[0].portal)
                     if name == "lusd-tls":
                         side.load_options = tuple(nvme.require_tls(target, self.folder))
                     yield side
@@ -235,16 +240,19 @@ class Bench:
         folder = self.folder / name
         folder.mkdir(exist_ok=True)
         tgt = EqualTgt(folder, iqn=f"{qa.IQN}:{name}")
-        with _shm_file(name, SIZE if backend == "ram" else qa.MIB) as file, self._image(name, backend):
+        with _shm_file(name, SIZE if backend == "ram" else qa.MIB) as file, self._image(name, backend), self._busy_image(name, backend) as busy:
             if backend == "null":
                 lun = tgt.unit("--bstype", "null", "--backing-store", file)
             elif backend == "ram":
                 lun = tgt.unit("--backing-store", file)
             else:
                 lun = tgt.unit("--bstype", "rbd", "--backing-store", _image(name), "--bsopts", f"conf={self.conf};id=admin")
+            busy_lun = busy and tgt.unit("--bstype", "rbd", "--backing-store", busy, "--bsopts", f"conf={self.conf};id=admin")
             try:
                 tgt.start()
-                yield Side(name, tgt.pid, tgt.url(lun))
+                side = Side(name, tgt.pid, tgt.url(lun))
+                side.busy_url = busy and tgt.url(busy_lun)
+                yield side
             finally:
                 tgt.stop()
 
@@ -289,6 +297,15 @@ class Bench:
             for made in chain:
                 self._remove(made)
 
+    @contextlib.contextmanager
+    def _busy_image(self, name: str, backend: str) -> Iterator[str | None]:
+        """The side's second image, if it has a -busy row."""
+        if self.has_busy_rows and backend == "rbd" and _kind(name) in _BUSY_SIDES:
+            with self._image(f"{name}-busy", backend):
+                yield _image(f"{name}-busy")
+        else:
+            yield None
+
     def _remove(self, image):
         """Removes an image, if there is one; whoever left it open is waited for."""
         if image.endswith("-parent"):
@@ -305,6 +322,7 @@ NVME_SIDES = ("lusd-tls", "lusd-nvme", "spdk-nvme")
 LUSD_MODES = {"lusd-tls": native.READS, "lusd-nvme": native.READS, "lusd": native.READS, "lusd-librbd": native.OFF}  # the sides that are lusd, with their values of lus_native_io
 _MAKERS = {"lusd-tls": Bench.lusd, "lusd-nvme": Bench.lusd, "spdk-nvme": Bench.spdk_side, "lusd": Bench.lusd, "lusd-librbd": Bench.lusd, "spdk": Bench.spdk_side, "tgt": Bench.tgt, "librbd": Bench.librbd}
 _BACKENDS = {**dict.fromkeys(NVME_SIDES, BACKENDS), "lusd": BACKENDS, "lusd-librbd": RBD_BACKENDS, "spdk": BACKENDS, "tgt": BACKENDS, "librbd": RBD_BACKENDS}
+_BUSY_SIDES = ("lusd", "tgt")
 SIDES = tuple(_MAKERS)
 
 
@@ -329,6 +347,8 @@ def of_backend(backend, names):
 
 def of_row(row, names):
     """The sides in `names` that a row has. Only lus-load can keep a fixed rate, and it needs a target."""
+    names = [name for name in names if not row.busy or _kind(name) in _BUSY_SIDES]
+    names = [name for name in names if row.block <= NVME_BLOCK_MAX or base(name) not in NVME_SIDES]
     return [name for name in of_backend(row.backend, names) if not (row.rate and base(name) == "librbd")]
 
 
