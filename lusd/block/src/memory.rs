@@ -279,8 +279,7 @@ impl Share {
         } else {
             self.limit
         };
-        let available = (self.daemon.limit + self.pool.used.load(SeqCst)).saturating_sub(self.daemon.used());
-        if self.pool.backlog.load(SeqCst).saturating_add(bytes) > available / 8 * BACKLOG_EIGHTHS {
+        if self.pool.backlog.load(SeqCst).saturating_add(bytes) > self.available() / 8 * BACKLOG_EIGHTHS {
             self.refused.store(true, SeqCst);
             self.daemon.refused.store(true, SeqCst);
             return None;
@@ -288,6 +287,19 @@ impl Share {
         let charge = self.try_charge_to(Account::Backlog, bytes, limit, IMMEDIATE_RATIO)?;
         self.pool.backlog.fetch_add(bytes, SeqCst);
         Some(charge)
+    }
+
+    /// Returns the memory that other Ceph pools leave.
+    fn available(&self) -> usize {
+        (self.daemon.limit + self.pool.used.load(SeqCst)).saturating_sub(self.daemon.used())
+    }
+
+    /// Returns true if a buffer fits into the eighth that the backlog must leave. Other pools may have grown since the
+    /// backlog was admitted, and it would then prevent its own drain.
+    #[cold]
+    fn drains_backlog(&self, bytes: usize) -> bool {
+        let buffers = self.pool.used.load(SeqCst).saturating_sub(self.pool.backlog.load(SeqCst));
+        buffers.saturating_add(bytes) <= self.available() / 8
     }
 
     #[inline]
@@ -312,8 +324,9 @@ impl Share {
             return None;
         }
         let daemon = &self.daemon;
-        if !daemon.may_have(&self.pool, bytes, times) || !DataMemory::take(&daemon.used, daemon.limit, bytes)
-        {
+        let may_have = daemon.may_have(&self.pool, bytes, times)
+            || account == Account::Buffer && self.drains_backlog(bytes);
+        if !may_have || !DataMemory::take(&daemon.used, daemon.limit, bytes) {
             self.counter(account).fetch_sub(bytes, SeqCst);
             self.refused.store(true, SeqCst);
             daemon.refused.store(true, SeqCst);
@@ -550,7 +563,10 @@ mod tests {
         assert!(a.try_charge_backlog(1, false).is_none(), "the connection's bound");
         let second = b.try_charge_backlog(100, false).unwrap();
         assert!(b.try_charge_backlog(1, false).is_none(), "the daemon's bound");
-        drop((a.try_charge_deferrable(100).unwrap(), first, second));
+        drop(a.try_charge_deferrable(100).unwrap());
+        let other = share(&daemon, 400, OTHER).try_charge(200).unwrap();
+        assert!(a.try_charge_deferrable(76).is_none(), "an eighth of what the other pool leaves");
+        drop((a.try_charge_deferrable(75).unwrap(), first, second, other));
         let left = [&a.backlog, &a.pool.backlog, &a.pool.used, &daemon.used].map(|used| used.load(SeqCst));
         assert_eq!(left, [0; 4]);
     }
