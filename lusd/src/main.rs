@@ -146,6 +146,6 @@ fn exit_code(error: &anyhow::Error) -> u8 {
 
 fn fail(code: u8, text: &str) -> ExitCode {
     // Standard error may be closed. The exit code still reports the failure.
-    let _ = writeln!(std::io::stderr(), "lusd: {text}");
+    let _ = writeln!(lusd_common::blocking::Blocking(std::io::stderr()), "lusd: {text}");
     ExitCode::from(code)
 }

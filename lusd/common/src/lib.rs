@@ -2,6 +2,7 @@
 #![forbid(unsafe_code)]
 
 pub mod backoff;
+pub mod blocking;
 pub mod clock;
 pub mod health;
 pub mod observed;

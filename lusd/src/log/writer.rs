@@ -14,6 +14,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::time::{Duration, Instant};
 
+use lusd_common::blocking::Blocking;
 use parking_lot::{Mutex, MutexGuard};
 
 /// Capacity of the line queue. Further lines are dropped and counted.
@@ -174,7 +175,7 @@ impl Thread {
     fn put(&mut self, line: &[u8]) -> io::Result<()> {
         let put = match &mut self.file {
             Some(file) => file.write_all(line),
-            None => io::stderr().write_all(line),
+            None => Blocking(io::stderr()).write_all(line),
         };
         put.inspect_err(|error| self.record_error(error))
     }

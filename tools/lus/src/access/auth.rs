@@ -519,7 +519,9 @@ pub(crate) fn parse_secret(line: &[u8]) -> Result<Secret> {
     // Warn about leading or trailing whitespace in a secret: it is invisible, and a failed login would not reveal the
     // cause.
     if line.first().is_some_and(u8::is_ascii_whitespace) || line.last().is_some_and(u8::is_ascii_whitespace) {
-        eprintln!("warning: the secret begins or ends with a space, which is kept as part of the secret");
+        crate::cli::output::print_stderr(
+            "warning: the secret begins or ends with a space, which is kept as part of the secret",
+        );
     }
     Ok(Secret::new(line)?)
 }

@@ -5,6 +5,7 @@ use std::io::{self, Write};
 
 use clap::ValueEnum;
 use lus_map::advice::printable_lines;
+use lusd_common::blocking::Blocking;
 use serde::Serialize;
 use serde_json::Value;
 use serde_json::ser::PrettyFormatter;
@@ -137,7 +138,7 @@ impl Reply {
     /// # Errors
     /// Writing to stdout fails for another reason.
     pub(crate) fn print_to_reader(&self, format: Format) -> io::Result<bool> {
-        let mut stdout = io::stdout().lock();
+        let mut stdout = Blocking(io::stdout().lock());
         let written = stdout.write_all(self.stdout(format).as_bytes()).and_then(|()| stdout.flush());
         let is_open = match written {
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe => false,
@@ -153,7 +154,7 @@ impl Reply {
 /// Prints a line to stderr and ignores write errors. `eprintln!` would panic in the middle of an operation if, for
 /// example, the disk is full.
 pub(crate) fn print_stderr(line: impl Display) {
-    let _ = writeln!(io::stderr(), "{}", printable_lines(&line.to_string()));
+    let _ = writeln!(Blocking(io::stderr().lock()), "{}", printable_lines(&line.to_string()));
 }
 
 fn pretty(json: &Value) -> String {
