@@ -9,7 +9,7 @@
 //!                     └─► Refusal (errno, message)
 //! ```
 //!
-//! Of the modules `value`, `model`, `map`, `change` and `admin`, each imports only from those before it.
+//! Of the modules `value`, `model`, `map`, `change`, `access` and `admin`, each imports only from those before it.
 //!
 //! Invariants:
 //! - A map is an immutable value. `apply` is a function of a map and an increment, and replaying all increments yields
@@ -21,6 +21,7 @@
 //! - Secrets never appear in a map, a record, an increment, or any `Debug` or `Serialize` output.
 #![forbid(unsafe_code)]
 
+pub mod access;
 mod admin;
 mod auth;
 pub mod change;

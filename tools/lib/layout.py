@@ -25,7 +25,7 @@ FORBIDDEN = {
     "lusd-control": ("lusd-iscsi", "lusd-iscsi-tcp", "lusd-nvme", "lusd-nvme-tcp"),
 }
 # The modules of lus-map. Outside its tests, each may use only those before it.
-MAP_LAYERS = ("value", "model", "map", "auth", "record", "liveness", "change", "admin", "health")
+MAP_LAYERS = ("value", "model", "map", "auth", "record", "liveness", "change", "access", "admin", "health")
 _NOT_OURS = (".git/", "target/", "qa/build/")
 
 

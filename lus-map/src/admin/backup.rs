@@ -19,6 +19,7 @@ use xxhash_rust::xxh3::Xxh3;
 
 pub use restore::{EPOCHS_SKIPPED, RestoreDestination, RestoreError};
 
+use crate::access::Remembered;
 use crate::map::LusMap;
 use crate::map::wire::{Corrupt, LoadError};
 use crate::secrets::{Secrets, Subject};
@@ -83,6 +84,7 @@ pub struct Backup {
     secrets: usize,
     subjects: Option<Vec<Subject>>,
     mirror_ids: MirrorIds,
+    remembered: Remembered,
 }
 
 /// The global mirror IDs of the mirrored images, by LU ID.
@@ -123,6 +125,28 @@ impl SubjectsContent {
     }
 }
 
+/// The remembered restrictions in base64. Has its own checksum, like [`MirrorContent`].
+#[derive(Debug, Serialize, Deserialize)]
+struct RememberedContent {
+    entries: String,
+    checksum: String,
+}
+
+impl RememberedContent {
+    fn new(remembered: &Remembered) -> Option<Self> {
+        let raw = remembered.iter().next().map(|_| remembered.encode())?;
+        Some(Self { entries: BASE64.encode(&raw), checksum: Checksum::default().part(&raw).hex() })
+    }
+
+    fn parse(&self) -> Result<Remembered, BackupError> {
+        let raw = bytes_of(&self.entries)?;
+        if Checksum::default().part(&raw).hex() != self.checksum {
+            return Err(BackupError::Checksum);
+        }
+        Remembered::decode(0, &raw).map_err(|corrupt| BackupError::Map(corrupt.into()))
+    }
+}
+
 /// JSON layout shared by the map file and the secrets file.
 #[derive(Debug, Serialize, Deserialize)]
 struct File<C> {
@@ -147,6 +171,8 @@ struct MapContent {
     mirror: Option<MirrorContent>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     subjects: Option<SubjectsContent>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    remembered: Option<RememberedContent>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -258,7 +284,7 @@ fn bytes_of(text: &str) -> Result<Vec<u8>, BackupError> {
 impl Backup {
     /// Creates a backup of `map`. `secrets` is the number of targets and hosts that have CHAP secrets.
     pub fn new(map: LusMap, secrets: usize) -> Self {
-        Self { map, secrets, subjects: None, mirror_ids: MirrorIds::new() }
+        Self { map, secrets, subjects: None, mirror_ids: MirrorIds::new(), remembered: Remembered::default() }
     }
 
     /// Creates a backup of `map` that names the subjects of `secrets`, for a restore without the secrets file.
@@ -283,6 +309,17 @@ impl Backup {
         &self.mirror_ids
     }
 
+    /// Adds the restrictions of the hosts and disks that are removed at present.
+    #[must_use]
+    pub fn with_remembered(self, remembered: Remembered) -> Self {
+        Self { remembered, ..self }
+    }
+
+    /// The remembered restrictions. Backups from before version 0.8 have none.
+    pub fn remembered(&self) -> &Remembered {
+        &self.remembered
+    }
+
     /// The saved map.
     pub fn map(&self) -> &LusMap {
         &self.map
@@ -304,6 +341,7 @@ impl Backup {
             entities: entities.collect(),
             mirror: MirrorContent::new(&self.mirror_ids),
             subjects: self.subjects().map(SubjectsContent::new),
+            remembered: RememberedContent::new(&self.remembered),
         }
     }
 
@@ -328,11 +366,19 @@ impl Backup {
             return Err(BackupError::Checksum);
         }
         let subjects = content.subjects.as_ref().map(SubjectsContent::parse).transpose()?;
+        let remembered =
+            content.remembered.as_ref().map(RememberedContent::parse).transpose()?.unwrap_or_default();
         let decoded = content.entities.iter().map(|(key, value)| Ok((key.as_str(), bytes_of(value)?)));
         let entities: Vec<(&str, Vec<u8>)> = decoded.collect::<Result<_, BackupError>>()?;
         let entries = entities.iter().map(|(key, raw)| (*key, raw.as_slice()));
         let map = LusMap::decode(Epoch(content.epoch), Timestamp(content.modified_us), entries);
-        Ok(Self { map: map.map_err(BackupError::Map)?, secrets: content.secrets, subjects, mirror_ids })
+        Ok(Self {
+            map: map.map_err(BackupError::Map)?,
+            secrets: content.secrets,
+            subjects,
+            mirror_ids,
+            remembered,
+        })
     }
 
     /// Serializes the secrets file. The caller must make the file readable only by its owner.

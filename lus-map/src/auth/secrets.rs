@@ -379,12 +379,11 @@ impl Secrets {
     /// # Errors
     /// As [`set`](Self::set).
     pub fn merged(&self, other: &Self) -> Result<Option<Self>, SecretsChangeError> {
-        let mut merged = self.clone();
-        for (subject, chap) in other.iter() {
-            if self.chap(subject).is_none_or(|own| own.changed < chap.changed) {
-                merged = merged.set(subject, chap.clone())?;
-            }
-        }
+        let newer = other
+            .iter()
+            .filter(|(subject, chap)| self.chap(subject).is_none_or(|own| own.changed < chap.changed));
+        let newer = Vec::from_iter(newer.map(|(subject, chap)| (subject.clone(), Some(chap.clone()))));
+        let mut merged = if newer.is_empty() { self.clone() } else { self.with_changes(&newer)? };
         let is_newer = |(host, keys): &(&HostKey, &TlsKeys)| {
             self.tls.get(*host).is_none_or(|own| own.changed < keys.changed)
         };

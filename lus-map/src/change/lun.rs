@@ -233,14 +233,16 @@ pub struct UnmapLun {
 ///
 /// # Errors
 /// [`Refusal::NoSuchTarget`], [`Refusal::NoSuchHost`], [`Refusal::NoSuchLu`], [`Refusal::NotMapped`], and
-/// [`Refusal::MappingDiffers`] if the LU is mapped to other hosts or under another number.
+/// [`Refusal::MappingDiffers`] if the hosts have the LU through another mapping.
 pub fn unmap(map: &LusMap, origin: &Origin, request: &UnmapLun) -> Result<Change, Refusal> {
     let lu = find(map, &request.target, request.host.as_ref(), &request.lu)?;
     let of_unit = || map.luns(&request.target).filter(|mapping| mapping.lu == lu.id);
     let is_own = |m: &&LunMapping| m.host == request.host && m.group.is_none();
     let wanted = of_unit().find(|m| is_own(m) && request.lun.is_none_or(|lun| lun == m.lun));
     let Some(mapping) = wanted else {
-        return Err(match of_unit().find(|m| m.host == request.host).or_else(|| of_unit().next()) {
+        // The mappings of other hosts do not concern a request for one host.
+        let seen = || of_unit().find(|m| m.overlaps(request.host.as_ref()));
+        return Err(match of_unit().find(|m| m.host == request.host).or_else(seen) {
             Some(other) => Refusal::MappingDiffers {
                 lu: request.lu.clone(),
                 target: request.target.clone(),

@@ -24,6 +24,7 @@ pub fn assemble(map: &LusMap, seen: &Observations, now: Timestamp) -> Vec<Health
         interrupted(map, &seen.silent_commands),
         daemon_down(map),
         daemon_flapping(map, now),
+        map_state::old_daemons(map),
         no_leader(map),
         flag_set(map),
         lu_no_owner(map),

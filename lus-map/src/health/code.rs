@@ -115,6 +115,9 @@ codes! {
         "a daemon does not recognize a configuration option or an entry of crush_location, or is not permitted to read the monitors' configuration database; \
          or osd_client_watch_timeout is below 5", "correct the option, or run lus \
          daemon auth ID; then restart the daemon";
+    DaemonOldVersion "LUS_DAEMON_OLD_VERSION" Warn, "1 daemon runs an older version", "{} daemons run an older version",
+        "a daemon is older than another one, and no upgrade is in progress; hosts that use it lack the newer fixes and features",
+        "upgrade and restart the daemon; for a rolling upgrade, run lus upgrade start first";
     DaemonClock "LUS_DAEMON_CLOCK" Warn, "1 daemon has clock skew", "{} daemons have clock skew",
         "the daemons' clocks are not synchronized", "run chrony or another NTP client on all gateway machines";
     DaemonPortal "LUS_DAEMON_PORTAL" Warn, "1 portal has a missing or guessed address", "{} portals have a missing or guessed address",

@@ -1,7 +1,8 @@
-//! Health checks for the map as a whole: the map is disabled, was replaced by an older copy, or uses pools that a
-//! daemon's cephx caps do not cover.
+//! Health checks for the map as a whole: the map is disabled, was replaced by an older copy, uses pools that a
+//! daemon's cephx caps do not cover, or has daemons of several versions.
 
 use crate::backup::EPOCHS_SKIPPED;
+use crate::change::upgrade::{newest, outdated};
 use crate::health::code::Code;
 use crate::health::{Detail, HealthCheck, MissingCaps, Subject};
 use crate::map::LusMap;
@@ -50,4 +51,15 @@ pub(super) fn missing_caps(missing: &[MissingCaps]) -> Option<HealthCheck> {
         Detail::new(Subject::Daemon(daemon.to_string()), text).with_occurrence(pool)
     });
     HealthCheck::from_details(Code::DaemonCaps, detail.collect())
+}
+
+/// During an upgrade, its flag is reported instead.
+pub(super) fn old_daemons(map: &LusMap) -> Option<HealthCheck> {
+    let old = outdated(map, "").filter(|it| it.state.is_up() && map.upgrade_writer_limit().is_none());
+    let detail = old.map(|it| {
+        let text =
+            format!("lus.{} runs version {}, and the newest daemon {}", it.id, it.version, newest(map, ""));
+        Detail::new(Subject::Daemon(it.id.to_string()), text).with_occurrence(&it.version)
+    });
+    HealthCheck::from_details(Code::DaemonOldVersion, detail.collect())
 }

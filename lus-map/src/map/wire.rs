@@ -181,11 +181,11 @@ fn addrs(texts: &[String]) -> Result<Vec<ClientAddr>, String> {
     texts.iter().map(|text| name(text)).collect()
 }
 
-fn texts<T: ToString>(values: &[T]) -> Vec<String> {
+pub(crate) fn texts<T: ToString>(values: &[T]) -> Vec<String> {
     values.iter().map(T::to_string).collect()
 }
 
-fn bounded(what: &str, len: usize, max: usize) -> Result<(), String> {
+pub(crate) fn bounded(what: &str, len: usize, max: usize) -> Result<(), String> {
     if len > max { Err(format!("{len} {what} exceed the limit of {max}")) } else { Ok(()) }
 }
 
@@ -338,7 +338,7 @@ fn group_text(group: Option<&GroupName>) -> String {
     group.map(GroupName::to_string).unwrap_or_default()
 }
 
-fn networks(texts: &[String], max: usize) -> Result<Vec<Network>, String> {
+pub(crate) fn networks(texts: &[String], max: usize) -> Result<Vec<Network>, String> {
     bounded("networks", texts.len(), max)?;
     texts.iter().map(|text| name(text)).collect()
 }
@@ -563,7 +563,7 @@ fn designators(stored: &pb::lu::Designators) -> Result<Designators, String> {
 
 /// Encodes QoS limits. Returns `None` if there are none, so that the field is omitted and the encoding matches that of
 /// older versions of LUS.
-fn encode_limits(limits: Limits) -> Option<pb::Limits> {
+pub(crate) fn encode_limits(limits: Limits) -> Option<pb::Limits> {
     let number = |limit: Option<NonZeroU64>| limit.map_or(0, NonZeroU64::get);
     (!limits.is_none()).then(|| pb::Limits {
         iops: number(limits.iops),
@@ -576,7 +576,7 @@ fn encode_limits(limits: Limits) -> Option<pb::Limits> {
     })
 }
 
-fn limits(limits: Option<pb::Limits>) -> Limits {
+pub(crate) fn limits(limits: Option<pb::Limits>) -> Limits {
     let stored = limits.unwrap_or_default();
     let limits = Limits {
         iops: NonZeroU64::new(stored.iops),

@@ -21,7 +21,7 @@ use crate::store::{MapStore, epoch_of};
 const COMMIT_ATTEMPTS: u32 = 5;
 /// Maximum attempts to rebuild and commit a map change when other writers keep changing the map first. Each lost race
 /// means that another writer made progress.
-const UPDATE_ATTEMPTS: u32 = 64;
+pub(crate) const UPDATE_ATTEMPTS: u32 = 64;
 /// Maximum backoff between attempts to commit a map change.
 const BACKOFF_MAX: Duration = Duration::from_millis(100);
 /// How long a notify waits for the watchers. This is the minimum, because RADOS counts the timeout in whole seconds.

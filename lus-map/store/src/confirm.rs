@@ -5,7 +5,7 @@
 //! ```
 //!
 //! A daemon *enforces* an epoch once no command can start under an older map, and the commands in flight on the LUs
-//! that the epoch [revokes](crate::revoked_lus) have completed. That can take much longer than applying the epoch, so
+//! that the epoch [revokes](lus_map::access::revoked_lus) have completed. That can take much longer than applying the epoch, so
 //! it has its own notify. Daemons up to 0.6 treat that notify as a map update, and reply with the epoch that they have applied.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -132,7 +132,7 @@ impl SecretStore {
     }
 
     /// Notifies the daemons of a change. A daemon that misses the notify sees the change at its next poll.
-    async fn notify(&self) -> NotifyReply {
+    pub async fn notify(&self) -> NotifyReply {
         let sent = self.objects.notify(SECRETS_OBJECT, Bytes::new(), NOTIFY_TIMEOUT).await;
         sent.unwrap_or_else(|error| {
             tracing::warn!(%error, "cannot notify the daemons of the new secrets; they will see them when they poll");

@@ -22,6 +22,7 @@ from admin_model import (  # noqa: F401 (they register the actions)
     old_spec_actions,
     portal_actions,
     protection_actions,
+    return_actions,
     schedule_actions,
     setting_actions,
     spec_actions,

@@ -36,7 +36,7 @@ def change_protected_target(world: World, choices: Choices) -> None:
     world.must("lus target create", target)
     try:
         _join_unrestricted_group(world, target, host, portal)
-        checked("lus target allow", portal)
+        checked("lus target allow", portal, "127.9.9.9")
         checked("PUT targetauth", "action=disable_acl")
         qa.require("address rule" not in world.outputs[-1], "a change of the ACL mode dropped the address rule")
         world.must("lus host add", target, host)

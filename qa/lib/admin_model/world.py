@@ -17,6 +17,8 @@ from admin_model.site import COMMAND_S, Process, Result, Site
 from admin_model.writer import Writer
 
 REALLY = "--yes-i-really-mean-it"
+# The commands and requests whose result depends on remembered restrictions.
+REMEMBERING = {"lus apply", "lus import", *(f"PUT {route}" for route in ("target", "targetauth", "targetlun", "client", "clientlun", "hostgroup", "disk"))}
 DISKS_MAX = 6
 NQN = "nqn.2026-11.io.lus"
 
@@ -104,6 +106,8 @@ class World:
         # The schedules as they were before this step.
         self.earlier_schedules: dict[ScheduleKey, int] = {}
         self.ledger = Ledger()
+        # The model has no remembered restrictions, so they are dropped, except in the action that tests them.
+        self.keeps_restrictions = False
         # The daemons' NVMe portals at the last lookup. The map has none while there is no subsystem.
         self.known_nvme_portals: list[str] = []
 
@@ -140,6 +144,8 @@ class World:
 
     def run(self, verb: str, *words: object, must: bool = False) -> Result:
         """Runs a command line, or a request such as `PUT disk` whose words of the form `name=value` are its fields. With `must` a refusal is a failure."""
+        if verb in REMEMBERING and not self.keeps_restrictions:
+            self._drop_restrictions()
         if verb.split()[0].isupper():
             self.note(f"{verb} {shlex.join(map(str, words))}")
             fields = dict(str(word).split("=", 1) for word in words if "=" in str(word))
@@ -148,6 +154,12 @@ class World:
             result = self.ended(verb, self.start(verb, *words).result())
         qa.require(result.ok or not must, f"{verb} was refused without a reason that the model knows: {result.output}")
         return result
+
+    def _drop_restrictions(self) -> None:
+        listed = self.site.cluster.lus_json("restriction", "ls")
+        for option, name in {("--target", it["target"]) if it["target"] else ("--lu", it["lu"]) for it in listed}:
+            if self.prefix in name:
+                self.site.cluster.lus("restriction", "rm", option, name, "--if-exists")
 
     def must(self, verb: str, *words: object) -> Result:
         return self.run(verb, *words, must=True)

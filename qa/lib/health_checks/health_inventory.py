@@ -29,6 +29,7 @@ CAUSES = (
     Cause("LUS_DAEMON_DOWN", "the daemon ended in order", DAEMONS, "portal_address_missing"),
     Cause("LUS_DAEMON_SILENT", "the process is stopped", HEALTH, "silent"),
     Cause("LUS_DAEMON_FLAPPING", "the daemon died three times", DAEMONS, "flapping"),
+    Cause("LUS_DAEMON_OLD_VERSION", "two versions are up", "tools/lus/tests/cluster/scripts.rs", "health_names_an_older_daemon_except_during_an_upgrade"),
     Cause("LUS_DAEMON_STUCK", "a shard stands still", DAEMONS, "thread_stuck"),
     Cause("LUS_DAEMON_STUCK", "a RADOS client stands still", DAEMONS, "thread_stuck"),
     Cause("LUS_DAEMON_CAPS", "no right to the map's pool", HEALTH, "caps"),

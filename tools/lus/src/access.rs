@@ -2,11 +2,10 @@
 
 pub(crate) mod allow;
 pub(crate) mod auth;
-pub(crate) mod effective;
 pub(crate) mod host;
 pub(crate) mod impact;
 pub(crate) mod lun;
+pub(crate) mod restriction;
 pub(crate) mod target;
 pub(crate) mod tls;
-pub(crate) mod widening;
 pub(crate) mod withdrawn;

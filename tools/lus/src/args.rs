@@ -3,7 +3,7 @@
 use clap::builder::styling::Styles;
 use clap::{CommandFactory, Parser, Subcommand};
 
-use crate::access::{auth, host, lun, target};
+use crate::access::{auth, host, lun, restriction, target};
 use crate::cli::options::Global;
 use crate::config::{import, map, spec};
 use crate::daemons::{daemon, flag, init, location, orch, portal, upgrade};
@@ -110,6 +110,9 @@ pub(crate) enum Command {
     /// Map logical units to the hosts of a target
     #[command(subcommand)]
     Lun(lun::LunCommand),
+    /// List or forget the restrictions of removed targets, hosts, mappings and disks
+    #[command(subcommand)]
+    Restriction(restriction::RestrictionCommand),
     /// Back up and restore the LUS map (the gateway configuration)
     #[command(subcommand)]
     Map(map::MapCommand),
@@ -118,6 +121,9 @@ pub(crate) enum Command {
     Export,
     /// Make the configuration match a YAML or JSON file
     Apply(spec::ApplyArgs),
+    /// Print the JSON Schema of the files of lus apply
+    #[command(after_long_help = spec::SCHEMA_EXAMPLES)]
+    Schema,
     /// Import a ceph-iscsi, ceph-nvmeof, LIO or tgt configuration
     Import(import::ImportArgs),
     /// Manage a rolling upgrade of the daemons

@@ -1,5 +1,6 @@
 //! The parts that all commands share: options, input files, output and errors.
 
+pub(crate) mod confirm;
 pub(crate) mod container;
 pub(crate) mod error;
 pub(crate) mod if_exists;

@@ -1,6 +1,7 @@
 //! Access to the cluster for all commands: the connection, RBD images, and the state of LUs and daemons.
 
 pub(crate) mod caps;
+pub(crate) mod commit;
 pub(crate) mod daemon_reports;
 pub(crate) mod daemons;
 pub(crate) mod facts;

@@ -119,6 +119,7 @@ fn run(cli: &Cli) -> Result<Reply> {
     let command = match (&cli.command, cli.global.status) {
         (Some(Command::Completion(args)), _) => return Ok(args.run(args::command())),
         (Some(Command::Version), _) => return Ok(version_reply()),
+        (Some(Command::Schema), _) => return Ok(spec::schema()),
         (Some(Command::Man(args)), _) => return args.run(args::command()),
         (Some(command), false) => Some(command),
         (Some(_), true) => return Err(Failure::invalid("-s cannot be combined with a command")),
@@ -157,17 +158,32 @@ async fn with_session(global: &Global, command: Option<&Command>) -> Result<Repl
     let mut reply = execute(&session, command, global.format).await;
     // With `--if-exists`, an absent object counts as removed.
     let has_ended = reply.as_ref().err().is_none_or(|failure| failure.kind == Kind::Absent);
-    if has_ended && command.is_some_and(impact::asserts_revocation) {
+    if has_ended && global.require_ack {
+        if let Err(failure) = session.confirm_everything().await {
+            reply = with_failure(reply, failure);
+        }
+    } else if has_ended && command.is_some_and(impact::asserts_revocation) {
         session.confirm_earlier_changes().await;
     }
     if let Some(connected) = connected {
         reply = connected.report(&session, reply).await;
     }
     if let Some(warning) = session.unconfirmed_warning() {
-        reply = reply.inspect_err(|_| output::print_stderr(&warning)).map(|reply| reply.note(warning));
+        reply = match has_ended && global.require_ack {
+            true => with_failure(
+                reply,
+                Failure::new(Errno::EAGAIN, warning + "; to ask again: lus status --require-ack"),
+            ),
+            false => reply.inspect_err(|_| output::print_stderr(&warning)).map(|reply| reply.note(warning)),
+        };
     }
     session.close().await;
     reply
+}
+
+/// Fails after the command's output, which may have a generated secret. `--if-exists` does not hide this failure.
+fn with_failure(reply: Result<Reply>, failure: Failure) -> Result<Reply> {
+    if_exists::ignore_missing(reply).map(|reply| reply.with_failure(failure))
 }
 
 /// Executes one of the command lines whose output `lus report` collects.
@@ -195,6 +211,8 @@ async fn execute(session: &Session, command: Option<&Command>, format: output::F
         Some(Command::Host(command)) => command.run(session).await,
         Some(Command::Lun(command)) => command.run(session).await,
         Some(Command::Map(command)) => command.run(session).await,
+        Some(Command::Restriction(command)) => command.run(session).await,
+        Some(Command::Schema) => Ok(spec::schema()),
         Some(Command::Export) => spec::export(session).await,
         Some(Command::Apply(args)) => args.run(session).await,
         Some(Command::Import(args)) => args.run(session).await,

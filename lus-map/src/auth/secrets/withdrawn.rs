@@ -9,7 +9,7 @@ use prost::Message;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::fingerprint::{Fingerprint, HeldKey, KeyId, KeyKind};
-use super::{SECRETS_BYTES_MAX, Secrets, Subject};
+use super::{SECRETS_BYTES_MAX, Secrets, SecretsChangeError, Subject};
 use crate::map::wire::pb;
 use crate::value::time::Timestamp;
 
@@ -106,6 +106,40 @@ impl Secrets {
             }
         }
         self
+    }
+
+    /// Whether any key was withdrawn.
+    pub fn has_withdrawals(&self) -> bool {
+        !self.withdrawn.0.is_empty()
+    }
+
+    /// Returns the next version of the secrets, without the keys that the backup `saved` has withdrawn after they were
+    /// set. Returns `None` if there are none. [`merged`](Self::merged) handles the keys that were replaced.
+    ///
+    /// # Errors
+    /// [`SecretsChangeError::TooOld`].
+    pub fn without_withdrawn(&self, saved: &Self) -> Result<Option<Self>, SecretsChangeError> {
+        let is_withdrawn = |subject: Subject, kind, fingerprint, set: Timestamp| {
+            saved
+                .withdrawn
+                .0
+                .get(&entry(&HeldKey { subject, kind, fingerprint }))
+                .is_some_and(|when| *when >= set)
+        };
+        let mut left = self.clone();
+        left.chaps.retain(|subject, it| {
+            saved.chap(subject).is_some()
+                || !is_withdrawn(subject.clone(), KeyKind::Host, it.initiator.fingerprint(), it.changed)
+        });
+        left.tls.retain(|host, it| {
+            let (subject, set) = (Subject::Host(host.target.clone(), host.initiator.clone()), it.changed);
+            it.keys.retain(|key| {
+                saved.tls_keys(host).contains(key)
+                    || !is_withdrawn(subject.clone(), KeyKind::Tls, key.fingerprint(), set)
+            });
+            !it.keys.is_empty()
+        });
+        (left != *self).then(|| left.next()).transpose()
     }
 
     /// The withdrawn keys that `next` makes valid again. A key that several subjects shared, and that one of them still

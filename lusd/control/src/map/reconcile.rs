@@ -5,9 +5,10 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use lus_map::access::revoked_lus;
 use lus_map::change::daemon;
 use lus_map::{DaemonId, Epoch, Iqn, Lu, LuId, LusMap, MapDiff, WRITER};
-use lus_map_store::{IncomingRequest, MapWatch, revoked_lus};
+use lus_map_store::{IncomingRequest, MapWatch};
 use lusd_tasks::forward::SharedRouter;
 use lusd_tasks::service::TaskService;
 use tokio::sync::{mpsc, oneshot, watch};

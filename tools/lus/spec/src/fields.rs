@@ -6,6 +6,7 @@ use std::str::FromStr;
 
 use lus_map::size::{self, BadSize};
 
+use crate::keys::Object;
 use crate::yaml::{Entry, Node, Value};
 use crate::{Error, Line, Result};
 
@@ -30,7 +31,7 @@ pub(crate) struct Fields {
 }
 
 /// The keys that restrict access, and so must have a value if they are present.
-const PROTECTIONS: [&str; 6] = ["chap", "tls", "tls_key_file", "allow", "portals", "read_only"];
+pub(crate) const PROTECTIONS: [&str; 6] = ["chap", "tls", "tls_key_file", "allow", "portals", "read_only"];
 
 impl Fields {
     /// Checks the keys of `node`, which describes `what`. Keys that start with `x-` are ignored, so that they can hold
@@ -57,9 +58,12 @@ impl Fields {
         }
     }
 
-    /// Like [`new`](Self::new), but also accepts a scalar as the value of the first key.
-    pub(crate) fn or_scalar(node: &Node, what: &'static str, keys: &[&str]) -> Result<Self> {
-        let Value::Text(_) = node.value else { return Self::new(node, what, keys) };
+    /// Checks `node` against the table of keys.
+    pub(crate) fn of(node: &Node, object: &Object) -> Result<Self> {
+        let (what, keys) = (object.what, Vec::from_iter(object.keys.iter().map(|(key, ..)| *key)));
+        if !object.has_short_form || !matches!(node.value, Value::Text(_)) {
+            return Self::new(node, what, &keys);
+        }
         let entry = Entry { key: keys[0].into(), line: node.line, value: node.clone() };
         Ok(Self { line: node.line, what, entries: Rc::new([entry]) })
     }

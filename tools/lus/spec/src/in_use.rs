@@ -5,7 +5,8 @@
 
 use std::collections::{BTreeSet, HashMap};
 
-use lus_map::{GroupName, Iqn, Logins, LuName, LusMap};
+use lus_map::access::{Access, DiskLoss};
+use lus_map::{GroupName, Iqn, Logins, LuName, LunMapping, LusMap};
 
 use crate::model::Spec;
 use crate::plan::Plan;
@@ -14,8 +15,28 @@ use crate::{Difference, Op};
 #[derive(PartialEq, Eq, Hash)]
 enum Object<'a> {
     Target(&'a Iqn),
+    Host(&'a Iqn, Iqn),
     Group(&'a Iqn, &'a GroupName),
     Disk(LuName),
+}
+
+/// The mappings that the logged-in hosts of `target` lose, each after its host. `None` is a host whose name is unknown.
+fn lost_in_use<'a>(
+    map: &LusMap,
+    [before, after]: &[Access<'a>; 2],
+    target: &Iqn,
+    logins: &Logins,
+) -> Vec<(Option<Iqn>, &'a LunMapping)> {
+    let mut hosts = BTreeSet::from_iter(logins.for_target(target).map(|it| it.initiator.parse::<Iqn>().ok()));
+    // An empty name stands for the hosts that did not fit into the list of logins.
+    if logins.for_target(target).any(|it| it.initiator.is_empty()) {
+        hosts.extend(map.hosts(target).map(|it| Some(it.initiator.clone())));
+    }
+    let lost = |host: Option<Iqn>| {
+        let all = before.lost_disks(after, target, host.as_ref()).into_iter();
+        all.filter(|(_, loss)| *loss == DiskLoss::All).map(move |(it, _)| (host.clone(), it))
+    };
+    hosts.into_iter().flat_map(lost).collect()
 }
 
 /// Returns each such removal with one of its hosts. `after` is the map that `plan` makes of `before`, and `logins` must
@@ -26,49 +47,30 @@ pub fn removals_in_use<'a>(
     after: &LusMap,
     logins: &Logins,
 ) -> Vec<(&'a Difference, String)> {
-    let mut users: HashMap<Object<'_>, &str> = HashMap::new();
-    let mut cut_off: BTreeSet<(&Iqn, &Iqn)> = BTreeSet::new();
+    let access = [before, after].map(|map| Access::new(map, None));
+    let mut users: HashMap<Object<'_>, Option<Iqn>> = HashMap::new();
     for target in before.targets().map(|target| &target.iqn) {
-        let hosts: BTreeSet<&str> = logins.for_target(target).map(|login| &*login.initiator).collect();
-        // The login of a host that was removed earlier stays listed, although that host has no access.
-        let is_admitted = |host: &&str| host.parse().ok().is_none_or(|host| before.admits(target, &host));
-        let Some(anyone) = hosts.iter().copied().find(is_admitted) else { continue };
-        // An empty name stands for the hosts that did not fit into the list of logins.
-        let is_logged_in = |host: &Iqn| hosts.contains(host.as_str()) || hosts.contains("");
-        let kept: BTreeSet<_> = after.luns(target).map(|it| (it.host.as_ref(), it.lun, it.lu)).collect();
-        if before.luns(target).any(|mapping| mapping.host.is_none()) {
-            let listed = before.hosts(target).map(|host| &host.initiator);
-            let locked_out = listed.filter(|host| is_logged_in(host) && !after.admits(target, host));
-            cut_off.extend(locked_out.map(|host| (target, host)));
-        }
-        for mapping in before.luns(target).filter(|it| it.host.as_ref().is_none_or(is_logged_in)) {
-            let host = mapping.host.as_ref();
-            let is_mapped = [host, None].iter().any(|host| kept.contains(&(*host, mapping.lun, mapping.lu)));
-            if is_mapped && host.is_none_or(|host| after.admits(target, host)) {
-                continue;
-            }
-            cut_off.extend(host.map(|host| (target, host)));
+        for (host, mapping) in lost_in_use(before, &access, target, logins) {
             let objects = [
                 Some(Object::Target(target)),
+                host.clone().map(|host| Object::Host(target, host)),
                 mapping.group.as_ref().map(|group| Object::Group(target, group)),
                 before.lu(&mapping.lu).map(|lu| Object::Disk(lu.name())),
             ];
-            users.extend(objects.into_iter().flatten().map(|it| (it, host.map_or(anyone, Iqn::as_str))));
+            users.extend(objects.into_iter().flatten().map(|it| (it, host.clone())));
         }
     }
-    let mut found = Vec::new();
-    for step in plan.steps() {
-        let user = match &step.op {
-            Op::RemoveTarget(target) => users.get(&Object::Target(target)).copied(),
-            Op::RemoveGroup(target, group) => users.get(&Object::Group(target, group)).copied(),
-            Op::RemoveDisk(name) => users.get(&Object::Disk(name.clone())).copied(),
-            Op::RemoveHost(target, host) => cut_off.contains(&(target, host)).then(|| host.as_str()),
-            _ => None,
-        };
-        let user = user.map(|name| if name.is_empty() { "a host" } else { name }.to_owned());
-        found.extend(step.difference.as_ref().zip(user));
-    }
-    found
+    let in_use = plan.steps().filter_map(|step| {
+        let user = users.get(&match &step.op {
+            Op::RemoveTarget(target) => Object::Target(target),
+            Op::RemoveHost(target, host) => Object::Host(target, host.clone()),
+            Op::RemoveGroup(target, group) => Object::Group(target, group),
+            Op::RemoveDisk(name) => Object::Disk(name.clone()),
+            _ => return None,
+        })?;
+        Some((step.difference.as_ref()?, user.as_ref().map_or("a host", Iqn::as_str).to_owned()))
+    });
+    in_use.collect()
 }
 
 /// Returns a disk that a logged-in host loses because an export of version 0.3 ends just before its LUN.
@@ -83,13 +85,13 @@ pub fn lost_at_end(spec: &Spec, before: &LusMap, after: &LusMap, logins: &Logins
         (None, None) => (None, None, &target.luns),
     };
     let highest = listed.iter().filter_map(|it| it.lun).max();
-    let hosts: BTreeSet<&str> = logins.for_target(&target.name).map(|login| &*login.initiator).collect();
-    let is_logged_in = |host: &Iqn| hosts.contains(host.as_str()) || hosts.contains("");
+    let access = [before, after].map(|map| Access::new(map, None));
     let kept: BTreeSet<_> = after.luns(&target.name).map(|it| (it.host.as_ref(), it.lu)).collect();
-    let lost = before
-        .luns(&target.name)
+    let lost = lost_in_use(before, &access, &target.name, logins)
+        .into_iter()
+        .map(|(_, it)| it)
         .filter(|it| it.group.as_ref() == group && (group.is_some() || it.host.as_ref() == host))
-        .filter(|it| Some(it.lun) > highest && !hosts.is_empty() && it.host.as_ref().is_none_or(is_logged_in))
+        .filter(|it| Some(it.lun) > highest)
         .find(|it| !kept.contains(&(it.host.as_ref(), it.lu)) && !kept.contains(&(None, it.lu)))?;
     Some(before.lu(&lost.lu)?.name())
 }

@@ -14,41 +14,10 @@ use crate::model::{
     Scheduled, SecretSource, Spec, State, Target,
 };
 use crate::yaml::{self, Node, Value};
-use crate::{Error, Line, Result};
+use crate::{Error, Line, Result, keys};
 
 /// The version of the format.
 pub(crate) const VERSION: u64 = 1;
-
-const SPEC_KEYS: &[&str] =
-    &["version", "discovery", "portals", "pools", "disks", "disk_groups", "schedules", "targets"];
-const DISK_KEYS: &[&str] = &[
-    "name",
-    "size",
-    "read_only",
-    "detect_zeroes",
-    "limits",
-    "pin",
-    "location",
-    "id",
-    "wwn",
-    "t10_id",
-    "second_wwn",
-    "uuid",
-    "serial",
-    "vendor",
-    "product",
-    "block_size",
-    "physical_block_size",
-    "data_pool",
-    "object_size",
-    "stripe_unit",
-    "stripe_count",
-    "features",
-    "state",
-    "image_id",
-];
-const CHAP_KEYS: &[&str] =
-    &["name", "secret", "secret_file", "mutual_name", "mutual_secret", "mutual_secret_file"];
 
 /// Parses a spec. The lists of several documents are joined.
 ///
@@ -67,13 +36,13 @@ pub fn parse(text: &str) -> Result<Spec> {
     }
     crate::counts::check(&documents)?;
     for document in &documents {
-        let fields = Fields::new(document, "a spec", SPEC_KEYS)?;
+        let fields = Fields::of(document, &keys::SPEC)?;
         fields.optional("version", |text| match number(text) {
             Ok(VERSION) => Ok(()),
             _ => Err(format!("this version of lus reads only version {VERSION}")),
         })?;
         if let Some(node) = fields.node("discovery") {
-            auth.borrow_mut().extend(chap(&Fields::new(node, "discovery", &["chap"])?, Subject::Discovery)?);
+            auth.borrow_mut().extend(chap(&Fields::of(node, &keys::DISCOVERY)?, Subject::Discovery)?);
         }
         spec.portals.extend(fields.list("portals", portal)?);
         spec.pools.extend(fields.list("pools", pool)?);
@@ -128,7 +97,7 @@ fn daemon(text: &str) -> Parsed<lus_map::DaemonId> {
 }
 
 fn portal(node: &Node) -> Result<Portal> {
-    let fields = Fields::or_scalar(node, "a portal", &["address", "port", "prefer", "location"])?;
+    let fields = Fields::of(node, &keys::PORTAL)?;
     let port = |text: &str| NonZeroU16::new(number(text)?).ok_or_else(|| "expected 1 to 65535".to_owned());
     Ok(Portal {
         line: node.line,
@@ -140,7 +109,7 @@ fn portal(node: &Node) -> Result<Portal> {
 }
 
 fn pool(node: &Node) -> Result<Pool> {
-    let fields = Fields::or_scalar(node, "a pool", &["name", "location"])?;
+    let fields = Fields::of(node, &keys::POOL)?;
     Ok(Pool {
         line: node.line,
         name: fields.required("name", name)?,
@@ -149,7 +118,7 @@ fn pool(node: &Node) -> Result<Pool> {
 }
 
 fn disk(node: &Node) -> Result<Disk> {
-    let fields = Fields::or_scalar(node, "a disk", DISK_KEYS)?;
+    let fields = Fields::of(node, &keys::DISK)?;
     let block = |text: &str| number(text).ok().or_else(|| u32::try_from(bytes(text).ok()?).ok());
     let state = fields.optional("state", |text| match text {
         "served" => Ok(Some(State::Served)),
@@ -245,11 +214,7 @@ fn limits(parent: &Fields) -> Result<Option<Limits>> {
     if parent.is_none("limits") {
         return Ok(Some(Limits::default()));
     }
-    let fields = Fields::new(
-        node,
-        "limits",
-        &["iops", "bandwidth", "read_iops", "write_iops", "read_bandwidth", "write_bandwidth", "burst"],
-    )?;
+    let fields = Fields::of(node, &keys::LIMITS)?;
     let zero = || "0 would block all I/O; use none to remove the limit".to_owned();
     let iops = |text: &str| NonZeroU64::new(number(text)?).ok_or_else(zero);
     let iops = |key| fields.optional(key, or_none(iops)).map(Option::flatten);
@@ -269,13 +234,13 @@ fn limits(parent: &Fields) -> Result<Option<Limits>> {
 }
 
 fn disk_group(node: &Node) -> Result<DiskGroup> {
-    let fields = Fields::or_scalar(node, "a disk group", &["name", "disks"])?;
+    let fields = Fields::of(node, &keys::DISK_GROUP)?;
     let disks = fields.list("disks", |item| Ok((item.line, scalar(item, "disks", name)?)))?;
     Ok(DiskGroup { line: node.line, name: fields.required("name", name)?, disks })
 }
 
 fn schedule(node: &Node) -> Result<Schedule> {
-    let fields = Fields::new(node, "a schedule", &["disk", "group", "every", "keep"])?;
+    let fields = Fields::of(node, &keys::SCHEDULE)?;
     let of = match (fields.optional("disk", name)?, fields.optional("group", name)?) {
         (Some(disk), None) => Scheduled::Disk(disk),
         (None, Some(group)) => Scheduled::Group(group),
@@ -297,8 +262,7 @@ fn networks(fields: &Fields, key: &str) -> Result<Option<Vec<Network>>> {
 }
 
 fn target(node: &Node, auth: &RefCell<Vec<Auth>>) -> Result<Target> {
-    let keys = ["name", "open", "allow", "chap", "luns", "hosts", "groups", "serial", "model", "copy"];
-    let fields = Fields::or_scalar(node, "a target", &keys)?;
+    let fields = Fields::of(node, &keys::TARGET)?;
     let iqn: Iqn = fields.required("name", name)?;
     auth.borrow_mut().extend(chap(&fields, Subject::Target(iqn.clone()))?);
     let target = Target {
@@ -321,8 +285,7 @@ fn target(node: &Node, auth: &RefCell<Vec<Auth>>) -> Result<Target> {
 
 /// Returns `None` for an entry with `listed: false`.
 fn host(node: &Node, target: &Iqn, auth: &RefCell<Vec<Auth>>) -> Result<Option<Host>> {
-    let keys = ["name", "allow", "portals", "limits", "chap", "luns", "listed", "tls", "tls_key_file"];
-    let fields = Fields::or_scalar(node, "a host", &keys)?;
+    let fields = Fields::of(node, &keys::HOST)?;
     let iqn: Iqn = fields.required("name", name)?;
     auth.borrow_mut().extend(chap(&fields, Subject::Host(target.clone(), iqn.clone()))?);
     if fields.optional("listed", boolean)? == Some(false) {
@@ -350,7 +313,7 @@ fn host(node: &Node, target: &Iqn, auth: &RefCell<Vec<Auth>>) -> Result<Option<H
 }
 
 fn host_group(node: &Node) -> Result<HostGroup> {
-    let fields = Fields::or_scalar(node, "a host group", &["name", "hosts", "portals", "luns"])?;
+    let fields = Fields::of(node, &keys::HOST_GROUP)?;
     Ok(HostGroup {
         line: node.line,
         name: fields.required("name", name)?,
@@ -362,7 +325,7 @@ fn host_group(node: &Node) -> Result<HostGroup> {
 
 fn mappings(parent: &Fields) -> Result<Vec<Mapping>> {
     let luns = parent.list("luns", |node| {
-        let fields = Fields::or_scalar(node, "a LUN", &["disk", "lun", "read_only"])?;
+        let fields = Fields::of(node, &keys::LUN)?;
         Ok(Mapping {
             line: node.line,
             disk: fields.required("disk", name)?,
@@ -380,7 +343,7 @@ fn chap(parent: &Fields, subject: Subject) -> Result<Option<Auth>> {
     if parent.is_none("chap") {
         return Ok(Some(Auth { line: node.line, subject, chap: None }));
     }
-    let fields = Fields::new(node, "chap", CHAP_KEYS)?;
+    let fields = Fields::of(node, &keys::CHAP)?;
     let missing =
         || Error::invalid(node.line, "chap needs 'secret: keep' or a 'secret_file'; 'chap: none' removes it");
     let chap = Chap {

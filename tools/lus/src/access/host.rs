@@ -195,7 +195,7 @@ impl HostCommand {
                 let drops_tls = had_tls && !changed.map.admits(target, initiator);
                 let mut reply = changed.into_reply();
                 if drops_tls {
-                    reply = reply.note("its TLS requirement is removed too; a host that is added again connects in plain text");
+                    reply = reply.note("its TLS requirement is removed too; after lus host add, the host connects in plain text");
                 }
                 let gone = Subject::Host(target.clone(), initiator.clone());
                 Ok(auth::purge_credentials(session, &gone, reply).await)

@@ -177,8 +177,11 @@ async fn remove_hosts_in_batches(session: &Session, target: &Iqn) -> Result<()> 
         if map.hosts(target).count() + map.luns(target).count() < CHANGES_MAX {
             return Ok(());
         }
-        let own =
-            |host: &Host| map.luns(target).filter(|lun| lun.host.as_ref() == Some(&host.initiator)).count();
+        // On an open target, the removal of a host would lift its rules.
+        session.change(|map, origin| change::target::set_open(map, origin, target, false)).await?;
+        let mut luns = std::collections::HashMap::<_, usize>::new();
+        map.luns(target).for_each(|lun| *luns.entry(lun.host.as_ref()).or_default() += 1);
+        let own = |host: &Host| luns.get(&Some(&host.initiator)).copied().unwrap_or(0);
         let mut keys = 0;
         let fits = |host: &&Host| {
             keys += 1 + own(host);

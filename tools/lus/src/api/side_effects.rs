@@ -1,23 +1,36 @@
 //! Refuses a request that ends a restriction of access as a side effect. API clients do not show the message of a
 //! request that succeeds, so a warning would reach nobody.
 
+use lus_map::access::{Access, Ended, Remembered, Restriction, widenings};
 use lus_map::{Change, Iqn, LusMap, change};
 use lusd_ceph::Errno;
 
 use super::request::Fields;
-use crate::access::effective::Access;
-use crate::access::widening::{self, Widening, widenings};
 use crate::cli::error::{Failure, Result};
+use crate::cluster::commit::OnEnd;
 use crate::cluster::protection;
-use crate::cluster::session::{ChangeGuard, Session};
+use crate::cluster::session::Session;
 
 /// The request field that confirms the side effects.
 const REALLY: &str = "yes_i_really_mean_it";
 
-/// The guard for the map changes of a request, unless the request is confirmed.
-pub(super) fn guard(fields: &Fields) -> Option<ChangeGuard> {
-    let check: ChangeGuard = |before, after| refuse(protection::ended(before, after, None));
-    (fields.flag(REALLY) != Ok(Some(true))).then_some(check)
+const HEADING: &str = "the request needs the field yes_i_really_mean_it=true, because it widens access";
+
+fn is_confirmed(fields: &Fields) -> bool {
+    fields.flag(REALLY) == Ok(Some(true))
+}
+
+/// The guard for the map changes of a request.
+pub(super) fn guard(fields: &Fields) -> OnEnd {
+    OnEnd::Reinstate(if is_confirmed(fields) { |_| Ok(()) } else { check })
+}
+
+fn check(ended: &[Ended]) -> Result<()> {
+    // Only `action=disable_acl` opens a target.
+    let list =
+        protection::list_ended(HEADING, ended.iter().filter(|it| it.restriction != Restriction::HostList));
+    let advice = "\nlus restriction ls lists the restrictions of removed hosts and disks, and lus restriction rm drops them";
+    refuse(list.map(|list| if ended.iter().any(|it| it.is_return) { list + advice } else { list }))
 }
 
 /// Checks the removal of a host together with that of its keys, which the [`guard`] does not see.
@@ -31,7 +44,7 @@ pub(super) async fn check_host_removal(
     fields: &Fields,
 ) -> Result<()> {
     let is_open = |map: &LusMap| map.target(target).is_some_and(|it| it.open);
-    let map = session.map_if_any().await?.filter(|map| is_open(map) && guard(fields).is_some());
+    let map = session.map_if_any().await?.filter(|map| is_open(map) && !is_confirmed(fields));
     let Some(before) = map else { return Ok(()) };
     let removal = change::host::remove(&before, &session.store().origin(), target, host, true)?;
     let Change::Make { increment, .. } = removal else { return Ok(()) };
@@ -39,12 +52,10 @@ pub(super) async fn check_host_removal(
     let stored = session.secrets_if_permitted().await?;
     let left = stored.as_ref().map(|it| it.remove_host(target, host)).transpose()?.flatten();
     let left = left.as_ref().or(stored.as_ref());
-    refuse(widenings(&Access::new(&before, stored.as_ref()), &Access::new(&after, left)))
+    let (before, after) = (Access::new(&before, stored.as_ref()), Access::new(&after, left));
+    refuse(protection::list(HEADING, widenings(&before, &after, &Remembered::default())))
 }
 
-fn refuse(mut found: Vec<Widening>) -> Result<()> {
-    // Only `action=disable_acl` opens a target.
-    found.retain(|it| !matches!(it, Widening::Opened(_)));
-    let heading = format!("the request needs the field {REALLY}=true, because it widens access");
-    widening::list(&heading, &found).map_or(Ok(()), |text| Err(Failure::new(Errno::EPERM, text)))
+fn refuse(list: Option<String>) -> Result<()> {
+    list.map_or(Ok(()), |text| Err(Failure::new(Errno::EPERM, text)))
 }

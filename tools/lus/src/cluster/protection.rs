@@ -1,33 +1,35 @@
-//! Names the protections that a change of the map ends: the restrictions among its
-//! [widenings](crate::access::widening), and snapshot schedules.
+//! Names the protections that a change of the map ends: [restrictions of access](lus_map::access), and snapshot schedules.
 
 use std::collections::BTreeSet;
+use std::fmt::Display;
 use std::mem::discriminant;
 
-use lus_map::{LusMap, Secrets, SnapshotScope};
+use lus_map::access::Ended;
+use lus_map::{LusMap, SnapshotScope};
 
-use crate::access::effective::Access;
-use crate::access::widening::{Widening, widenings};
 use crate::cli::output::first_few;
 
-/// The restrictions of access that `before` has and `after` lacks. The `secrets` show the TLS requirement of a host
-/// whose entry was lost.
-pub(crate) fn ended(before: &LusMap, after: &LusMap, secrets: Option<&Secrets>) -> Vec<Widening> {
-    let mut found = widenings(&Access::new(before, secrets), &Access::new(after, secrets));
-    found.retain(Widening::ends_protection);
-    found
+/// Lists `widenings` below `heading`, one in each line. The list is never cut, because the user confirms all of it.
+pub(crate) fn list(heading: &str, widenings: impl IntoIterator<Item = impl Display>) -> Option<String> {
+    let lines = String::from_iter(widenings.into_iter().map(|it| format!("\n    {it}")));
+    (!lines.is_empty()).then(|| format!("{heading}:{lines}"))
+}
+
+/// Like [`list`], for the `ended` restrictions that widen access.
+pub(crate) fn list_ended<'a>(heading: &str, ended: impl IntoIterator<Item = &'a Ended>) -> Option<String> {
+    list(heading, ended.into_iter().filter(|it| !it.is_covered).map(|it| format!("ends {it}")))
 }
 
 /// Describes the restrictions `ended`, and the schedules that `before` has and `after` lacks. Long lists are cut for
 /// each kind separately.
-pub(crate) fn warning(ended: &[Widening], before: &LusMap, after: &LusMap) -> Option<String> {
-    let kind = |it: &Widening| (discriminant(it), it.gain().map(discriminant));
+pub(crate) fn warning(ended: &[Ended], before: &LusMap, after: &LusMap) -> Option<String> {
+    let kind = |it: &Ended| (discriminant(&it.holder), discriminant(&it.restriction));
     let (mut kinds, mut lost) = (Vec::new(), Vec::new());
     for first in ended {
         if !kinds.contains(&kind(first)) {
             kinds.push(kind(first));
             lost.push(BTreeSet::from_iter(
-                ended.iter().filter(|it| kind(it) == kind(first)).map(Widening::object),
+                ended.iter().filter(|it| kind(it) == kind(first)).map(Ended::to_string),
             ));
         }
     }

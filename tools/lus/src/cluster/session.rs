@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use lus_map::access::{REMEMBERED_OBJECT, Remembered, revoked_lus};
 use lus_map::ok_to_stop::UnresponsiveDaemons;
 use lus_map::operation::Operation;
 use lus_map::secrets::{CHALLENGE_KEY_BYTES, SECRETS_NAMESPACE};
@@ -14,7 +15,6 @@ use lus_map::{
 };
 use lus_map_store::{
     LoginStore, MapStore, NotifyOutcome, RecordStore, RecordWrite, SecretStore, SecretsError, StoreError,
-    revoked_lus,
 };
 use lusd_ceph::{Cluster, ClusterOptions, Errno};
 use parking_lot::Mutex;
@@ -23,7 +23,7 @@ use serde_json::{Value, json};
 use crate::cli::error::{Failure, Kind, Result};
 use crate::cli::options::Global;
 use crate::cli::output::{Reply, print_stderr};
-use crate::cluster::protection;
+use crate::cluster::commit::{OnEnd, commit};
 use crate::cluster::unconfirmed::Unconfirmed;
 
 /// Interval between "still waiting" messages while the cluster does not respond.
@@ -53,11 +53,10 @@ pub(crate) struct Session {
     claimed: Option<Claimed>,
     /// Shared with the sessions of the command's operations.
     unconfirmed: Arc<Mutex<Unconfirmed>>,
-    guard: Option<ChangeGuard>,
+    on_end: OnEnd,
+    /// The requests of the REST API commit one at a time, because they would only make each other retry.
+    commit_turn: Arc<tokio::sync::Semaphore>,
 }
-
-/// Refuses a change that would turn the first map into the second.
-pub(crate) type ChangeGuard = fn(&LusMap, &LusMap) -> Result<()>;
 
 /// An admin operation on an LU, such as a migration, that may proceed because it conflicts with none of the running
 /// operations listed in the LUS map.
@@ -147,7 +146,8 @@ impl Session {
                     options: options(global),
                     claimed: None,
                     unconfirmed: Arc::default(),
-                    guard: None,
+                    on_end: OnEnd::Name,
+                    commit_turn: Arc::new(tokio::sync::Semaphore::new(1)),
                 })
             }
             Err(error) => {
@@ -180,12 +180,25 @@ impl Session {
         let claimed = Some(Claimed { addr: Some(addr.clone()), ..claimed });
         let (pool, options, unconfirmed) =
             (self.pool.clone(), self.options.clone(), self.unconfirmed.clone());
-        Ok((Self { cluster, store, records, pool, options, claimed, unconfirmed, guard: self.guard }, addr))
+        Ok((
+            Self {
+                cluster,
+                store,
+                records,
+                pool,
+                options,
+                claimed,
+                unconfirmed,
+                on_end: self.on_end,
+                commit_turn: self.commit_turn.clone(),
+            },
+            addr,
+        ))
     }
 
     /// Returns a session for one API request. It shares the RADOS client, and has its own
-    /// [warning](Self::unconfirmed_warning). Each change of the map must pass `guard`.
-    pub(crate) fn for_request(&self, guard: Option<ChangeGuard>) -> Self {
+    /// [warning](Self::unconfirmed_warning).
+    pub(crate) fn for_request(&self, on_end: OnEnd) -> Self {
         Self {
             cluster: self.cluster.clone(),
             store: self.store.clone(),
@@ -194,7 +207,8 @@ impl Session {
             options: self.options.clone(),
             claimed: None,
             unconfirmed: Arc::default(),
-            guard,
+            on_end,
+            commit_turn: self.commit_turn.clone(),
         }
     }
 
@@ -316,32 +330,16 @@ impl Session {
         intent: impl Fn(&LusMap, &Origin) -> std::result::Result<Change, Refusal>,
     ) -> Result<ChangeOutcome> {
         self.load_or_create_map().await?;
-        let (mut before, mut verdict) = (None, Ok(()));
-        let update = self.store.update(|map, origin| {
-            before = Some(map.clone());
-            let change = intent(map, origin)?;
-            verdict = match (self.guard, &change) {
-                // The store reports an increment that does not apply.
-                (Some(guard), Change::Make { increment, .. }) => {
-                    map.apply(increment).map_or(Ok(()), |after| guard(map, &after))
-                }
-                _ => Ok(()),
-            };
-            Ok(if verdict.is_ok() { change } else { Change::Already { message: String::new() } })
-        });
-        let updated = waiting("the LUS map", update).await?;
-        verdict?;
-        let (map, mut message, modified) = (updated.map.clone(), updated.message.clone(), updated.changed());
-        let before = before.filter(|_| modified);
-        if let Some(before) = &before
-            && let Some(warning) = protection::warning(&protection::ended(before, &map, None), before, &map)
-        {
-            message = format!("{message}; {warning}");
-        }
+        let update = async {
+            let _turn = self.commit_turn.acquire().await;
+            commit(self, self.on_end, intent).await
+        };
+        let (before, updated) = waiting("the LUS map", update).await?;
+        let (map, message, modified) = (updated.map.clone(), updated.message.clone(), updated.changed());
         // Wait until the daemons have been notified of the new epoch. If the process exited first, they would see the
         // change only on their next poll.
         let confirmed = async {
-            if before.is_some_and(|before| revoked_lus(&before, &map, &before.diff(&map)).is_some()) {
+            if revoked_lus(&before, &map, &before.diff(&map)).is_some() {
                 self.confirm(map.epoch(), &map, BTreeSet::new()).await;
             }
         };
@@ -363,6 +361,38 @@ impl Session {
         {
             self.confirm(Epoch(0), &map, BTreeSet::new()).await;
         }
+    }
+
+    /// Has the daemons confirm the whole map, and the secrets if this client may use them.
+    ///
+    /// # Errors
+    /// The map or the secrets cannot be read.
+    pub(crate) async fn confirm_everything(&self) -> Result<()> {
+        self.follow_restore().await;
+        let Some(map) = self.map_if_any().await? else { return Ok(()) };
+        *self.unconfirmed.lock() = Unconfirmed::default();
+        self.confirm(Epoch(0), &map, BTreeSet::new()).await;
+        if self.secrets_if_permitted().await?.is_some() {
+            let reply = self.secret_store().await?.notify().await;
+            let daemons =
+                waiting("the daemons", self.store.confirm_secrets(&*self.map().await?, &reply)).await;
+            self.unconfirmed.lock().record_secrets(daemons);
+        }
+        Ok(())
+    }
+
+    /// Reads the restrictions of the removed targets, hosts, mappings and disks.
+    ///
+    /// # Errors
+    /// They cannot be read. The error for a damaged object has the command that discards it.
+    pub(crate) async fn remembered(&self) -> Result<Remembered> {
+        self.store.remembered().await.map_err(|error| match error {
+            StoreError::Record { .. } => {
+                let remove = lus_map::command!("rados -p {} rm {}", self.pool, REMEMBERED_OBJECT);
+                Failure::new(Errno::EIO, format!("{error}; to forget the remembered restrictions: {remove}"))
+            }
+            error => error.into(),
+        })
     }
 
     /// Names the daemons that have not confirmed this session's changes, if there are any.

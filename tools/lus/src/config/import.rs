@@ -25,10 +25,11 @@ use std::collections::HashMap;
 use std::path::PathBuf;
 
 use clap::{Args, ValueEnum};
+use lus_map::access::{Access, Ended, ended};
 use lus_map::change::lu::AddLu;
 use lus_map::{
     Backend, Change, Credentials, ImageSpec, Iqn, Lu, LuId, LuName, LusMap, Network, PhysicalBlockSize,
-    Refusal, Subject, Timestamp, change,
+    Refusal, Secrets, Subject, Timestamp, change,
 };
 use lusd_ceph::{Errno, Image, Pool, ReadOp};
 use serde_json::{Value, json};
@@ -38,7 +39,7 @@ use self::credentials::{missing_credentials, with_credentials, withdrawn_keys};
 use self::intent::{batch_change, batches, intents};
 use self::plan::{ChapSetting, Disk, Plan};
 use crate::access::auth::record_events;
-use crate::access::widening::{self, Widening};
+use crate::cli::confirm::{Confirmation, Findings, Risk};
 use crate::cli::error::{Failure, Result};
 use crate::cli::output::{Reply, count};
 use crate::cli::table::{Align, Column, table};
@@ -102,9 +103,8 @@ pub(crate) struct ImportArgs {
     /// For ceph-nvmeof: the gateways' encryption_key, which decrypts the hosts' keys
     #[arg(long, value_name = "FILE")]
     encryption_key: Option<PathBuf>,
-    /// Confirm that the import ends restrictions of existing hosts or brings back withdrawn keys, which the command lists without this flag
-    #[arg(long = "yes-i-really-mean-it")]
-    really: bool,
+    #[command(flatten)]
+    confirmation: Confirmation,
 }
 
 /// Parses the value of `--store`.
@@ -174,7 +174,11 @@ impl ImportArgs {
         let chaps = missing_credentials(session, &plan, secrets.as_ref())?;
         let returning =
             secrets.as_ref().map(|stored| withdrawn_keys(session, stored, &chaps, &tls_keys)).transpose()?;
-        let warning = self.confirm(&protection::ended(&map, &next, secrets.as_ref()), returning.flatten())?;
+        let stored = secrets.unwrap_or_else(|| Secrets::new(Default::default()));
+        let with_new = with_credentials(&stored, &chaps)?;
+        let after = Access::new(&next, with_new.as_ref().or(Some(&stored)));
+        let ends = ended(&Access::new(&map, Some(&stored)), &after, &session.remembered().await?);
+        let warning = self.confirm(&ends, returning.flatten())?;
         let report = |reply| warning.iter().fold(add_notes(reply, &plan), Reply::note);
         let content = format!(
             "{}, {}, {}, {}",
@@ -222,17 +226,13 @@ impl ImportArgs {
 
     /// A file asks for its hosts and LUNs, but not for the end of a restriction that LUS has, or for the `returning` keys.
     /// Returns the warning for a confirmed import or a dry run.
-    fn confirm(&self, ended: &[Widening], returning: Option<String>) -> Result<Option<String>> {
-        let lists = widening::list("the import widens access", ended).into_iter().chain(returning);
-        let Some(list) = lists.reduce(|one, other| format!("{one}\n{other}")) else { return Ok(None) };
-        match (self.really, self.dry_run) {
-            (true, _) => Ok(Some(list)),
-            (false, true) => Ok(Some(list + "\nwithout --dry-run, this needs --yes-i-really-mean-it")),
-            (false, false) => Err(Failure::new(
-                Errno::EPERM,
-                list + "\nnothing was changed; correct the file, or pass --yes-i-really-mean-it",
-            )),
-        }
+    fn confirm(&self, ended: &[Ended], returning: Option<String>) -> Result<Vec<String>> {
+        let mut risks = Findings::new(&self.confirmation);
+        risks.add_if_any(Risk::WiderAccess, protection::list_ended("the import widens access", ended));
+        risks.add_if_any(Risk::WithdrawnKeys, returning);
+        let mut notes = risks.messages();
+        notes.extend(risks.needed_options().map(|it| format!("without --dry-run, this needs {it}")));
+        risks.refusal("correct the file, or").filter(|_| !self.dry_run).map_or(Ok(notes), Err)
     }
 
     async fn read(&self, session: &Session) -> Result<Plan> {
@@ -663,7 +663,7 @@ mod tests {
                 dry_run: true,
                 store: Vec::new(),
                 encryption_key: None,
-                really: false,
+                confirmation: Confirmation::default(),
             };
             let shown = format!("{:?}{}{:?}", rows(&plan), args.json(&plan), plan.skipped);
             assert!(shown.contains("CHAP as ") && !shown.contains("from-"), "{shown}");

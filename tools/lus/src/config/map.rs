@@ -18,10 +18,11 @@ use lusd_ceph::{Errno, MirrorState};
 use uuid::Uuid;
 
 use self::secrets::SecretsRestore;
+use crate::cli::confirm::{Confirmation, Findings, Risk};
 use crate::cli::container;
 use crate::cli::error::{Failure, Result};
 use crate::cli::options::{Really, reject_dash};
-use crate::cli::output::{Reply, count, first_few};
+use crate::cli::output::{Reply, count, first_few, print_stderr};
 use crate::cluster::session::Session;
 use crate::cluster::{image, protection};
 use crate::lu::found_in;
@@ -37,11 +38,12 @@ secrets go into a second file, FILE.secrets, which only its owner can read. Exis
 const RESTORE_EXAMPLES: &str = "\
 Examples:
     lus map restore /var/backups/lus-map.json
+    lus map restore /var/backups/lus-map.json --confirm replace-map
 
 On the original cluster, daemons serve the logical units again within seconds, and fenced clients stay blocklisted. Configuration \
 changes made after the backup are lost. A disk that exists in both the current map and the backup keeps its current image name, and stays released or trashed if it is.
 
-The command lists the access that the backup adds, such as a host or a key that was removed since, and then needs --yes-i-really-mean-it. \
+The command lists the access that the backup adds, such as a host or a key that was removed since, and then needs --confirm wider-access. \
 If the map is lost, only the stored keys show such changes.
 
 If FILE.secrets is missing, hosts whose secrets the cluster no longer has are locked out until they get new ones.
@@ -101,7 +103,7 @@ pub(crate) struct RestoreArgs {
     #[arg(value_name = "FILE")]
     file: PathBuf,
     #[command(flatten)]
-    really: Really,
+    confirmation: Confirmation,
 }
 
 /// Arguments of `lus map enable`.
@@ -141,6 +143,10 @@ impl BackupArgs {
             None => Backup::new((*map).clone(), 0),
         };
         let backup = backup.with_mirror_ids(mirror_ids::collect(session, &map).await?);
+        let remembered = session.remembered().await.inspect_err(|failure| {
+            print_stderr(format_args!("the backup lacks the remembered restrictions: {}", failure.message));
+        });
+        let backup = backup.with_remembered(remembered.unwrap_or_default());
         let path = match self.keep {
             Some(_) => file::timestamped_path(&self.file, session.now())?,
             None => self.file.clone(),
@@ -201,8 +207,11 @@ impl RestoreArgs {
         let configured = there.filter(|map| map.lus().next().is_some() || map.targets().next().is_some());
         let secrets = SecretsRestore::plan(session, &self.file, &backup, there).await?;
         let baseline = access::baseline(there, &backup);
-        let widened = access::warning(session, fsid, baseline, &backup, &secrets).await?;
-        let mut warnings = self.confirm(session, configured, backup.map(), &secrets, widened).await?;
+        let mut risks = Findings::new(&self.confirmation);
+        let mut warnings = self.add_risks(session, configured, backup.map(), &secrets, &mut risks).await?;
+        access::add_risks(session, fsid, baseline, &backup, &secrets, &mut risks).await?;
+        risks.refusal("to restore it,").map_or(Ok(()), Err)?;
+        warnings.extend(risks.messages());
         if baseline.is_none() && backup.is_from_cluster(fsid) && backup.map().targets().next().is_some() {
             warnings.push(format!(
                 "there was no map to compare with: if you have revoked any access since {}, revoke it again",
@@ -228,6 +237,7 @@ impl RestoreArgs {
             None => (map, Vec::new()),
         };
         let (epoch, said) = (map.epoch(), summary(&map));
+        warnings.extend(access::remember(session, there.map, &backup, &map).await);
         // A restore restarts the daemons. One that answers now is waited for, also while it has no watch.
         let alive = store.probe_daemons().await.map(|probe| probe.present.into_iter().collect());
         if let Some(replaced) = over
@@ -245,6 +255,13 @@ impl RestoreArgs {
             backup.map().epoch()
         ));
         reply = kept.into_iter().chain(warnings).chain(locks).fold(reply, Reply::note);
+        if let Err(failure) = secrets.remove_withdrawn(session).await {
+            let why = format!(
+                "keys that the backup has withdrawn still work: {}; repeat the restore",
+                failure.message
+            );
+            reply = reply.with_failure(Failure::new(failure.errno, why));
+        }
         if !backup.is_from_cluster(fsid) {
             reply = reply.note(format!(
                 "the backup is from cluster {}: nothing is served until you run `lus map enable`, because a host \
@@ -256,34 +273,27 @@ impl RestoreArgs {
         Ok(missing.iter().fold(reply, |reply, name| reply.note(format!("there is no image {name} here"))))
     }
 
-    /// Requires confirmation if the restore replaces a configuration, deletes snapshots, lacks secrets or widens
-    /// access. One flag confirms all of these, so the refusal names them all. Returns the warnings for a confirmed restore.
-    async fn confirm(
+    /// Adds the risks that the restore replaces a configuration, deletes snapshots or lacks secrets. Returns further
+    /// warnings for a confirmed restore.
+    async fn add_risks(
         &self,
         session: &Session,
         current: Option<&LusMap>,
         backup: &LusMap,
         secrets: &SecretsRestore,
-        widened: Option<String>,
+        risks: &mut Findings<'_>,
     ) -> Result<Vec<String>> {
         let catalog = session.store().snapshots();
         let deleted = catalog.deleted_by(current, backup).await?;
         let warning =
             format!("the backup's schedules will *PERMANENTLY DELETE* {}", count(deleted, "snapshot"));
-        let mut notes = Vec::from_iter((deleted > 0).then_some(warning));
-        notes.extend(secrets.warning());
-        notes.extend(secrets.tls_warning(session, backup).await?);
-        let Some(current) = current else {
-            let errno = if deleted > 0 || notes.is_empty() { Errno::EPERM } else { Errno::ENOENT };
-            let separator = if widened.is_some() { "\n" } else { "; " };
-            notes.extend(widened);
-            if notes.is_empty() || self.really.yes {
-                return Ok(notes);
-            }
-            let why = format!("{}{separator}to restore it, pass --yes-i-really-mean-it", notes.join("; "));
-            return Err(Failure::new(errno, why));
-        };
-        notes.extend(protection::warning(&[], current, backup));
+        risks.add_if_any(Risk::DataLoss, (deleted > 0).then_some(warning));
+        let errno = if current.is_some() { Errno::EPERM } else { Errno::ENOENT };
+        for lockout in secrets.warning().into_iter().chain(secrets.tls_warning(session, backup).await?) {
+            risks.add(Risk::Disruption, Failure::new(errno, lockout));
+        }
+        let Some(current) = current else { return Ok(Vec::new()) };
+        let mut notes = Vec::from_iter(protection::warning(&[], current, backup));
         for group in Vec::from_iter(current.disk_groups()) {
             if backup.disk_group(&group.name).is_some_and(|old| old.created == group.created) {
                 continue;
@@ -295,12 +305,11 @@ impl RestoreArgs {
                 notes.push(format!("disk group {name} is dropped, and the single disks keep its {sets}"));
             }
         }
-        notes.extend(widened);
-        if self.really.yes {
-            return Ok(notes);
+        if !self.confirmation.accepts(Risk::ReplaceMap) {
+            notes.insert(0, overwrite_error(current, backup).message);
+            risks.add(Risk::ReplaceMap, Failure::new(Errno::EPERM, notes.join("; ")));
         }
-        notes.insert(0, overwrite_error(current, backup).message);
-        Err(Failure::new(Errno::EPERM, notes.join("; ")))
+        Ok(notes)
     }
 }
 
@@ -367,8 +376,8 @@ fn overwrite_error(map: &LusMap, backup: &LusMap) -> Failure {
     Failure::new(
         Errno::EPERM,
         format!(
-            "a map already exists, at epoch {} with {}: changes made since the backup would be lost{lost}; pass \
-             --yes-i-really-mean-it to replace it with the map of epoch {} with {}",
+            "a map already exists, at epoch {} with {}: changes made since the backup would be lost{lost}; the \
+             backup has the map of epoch {} with {}",
             map.epoch(),
             summary(map),
             backup.epoch(),
@@ -501,14 +510,14 @@ mod tests {
     fn restore_over_an_existing_map_warns_which_disks_would_be_lost() {
         let backup = with_lu(&empty(), 1);
         assert!(
-            overwrite_error(&backup, &backup).message.contains("since the backup would be lost; pass --yes")
+            overwrite_error(&backup, &backup).message.contains("since the backup would be lost; the backup")
         );
         let map = (2..=10).fold(backup.clone(), |map, n| with_lu(&map, n));
         let target = "iqn.2026-11.io.lus:t".parse().unwrap();
         let map = then(&map, |map, origin| change::target::create(map, origin, &target, false));
         let message = overwrite_error(&map, &backup).message;
         assert!(
-            message.contains("would be lost, with rbd/2, ") && message.contains(" and 2 more; pass"),
+            message.contains("would be lost, with rbd/2, ") && message.contains(" and 2 more; the backup"),
             "{message}"
         );
     }

@@ -28,6 +28,7 @@ use lusd_ceph::Errno;
 use uuid::Uuid;
 
 use self::progress::Progress;
+use crate::cli::confirm::Confirmation;
 use crate::cli::error::{Failure, Result};
 use crate::cli::output::Reply;
 use crate::cluster::session::Session;
@@ -40,6 +41,12 @@ Examples:
 
 The output has portals, disks, disk groups, schedules, targets, hosts, host groups, LUNs and limits, in the format that \
 `lus apply` reads. Each CHAP secret is written as `secret: keep`. See doc/spec.md.";
+
+pub(crate) const SCHEMA_EXAMPLES: &str = "\
+Examples:
+    lus schema > lus.schema.json
+
+With the schema, an editor checks and completes the keys of a spec. The command needs no cluster. See doc/spec.md.";
 
 const APPLY_EXAMPLES: &str = "\
 Examples:
@@ -64,10 +71,8 @@ pub(crate) struct ApplyArgs {
     /// Remove what the file does not list, and reset omitted keys to their defaults; images are kept
     #[arg(long)]
     prune: bool,
-    /// Confirm the risky changes that the command lists without this flag, such as deleting snapshots, removing a
-    /// disk that is in use, or lifting a restriction that the file omits
-    #[arg(long = "yes-i-really-mean-it")]
-    really: bool,
+    #[command(flatten)]
+    confirmation: Confirmation,
 }
 
 impl ApplyArgs {
@@ -109,6 +114,12 @@ async fn map_or_empty(session: &Session) -> Result<Arc<LusMap>> {
     }
     let first = LusMap::create(&change::create(Uuid::nil(), &session.store().origin()));
     first.map(Arc::new).map_err(|error| Failure::new(Errno::EIO, error.to_string()))
+}
+
+/// Runs `lus schema`.
+pub(crate) fn schema() -> Reply {
+    let schema = lus_spec::schema();
+    Reply::file(format!("{schema:#}\n"), schema)
 }
 
 /// Runs `lus export`.

@@ -43,7 +43,7 @@ Exit codes that scripts may need to distinguish:
 | 2 | ENOENT | no such target, host, logical unit, daemon, image, pool or epoch; or the LUS pool does not exist |
 | 4 | EINTR | a migration, a snapshot rollback or a host test was interrupted; after an interrupted rollback, the disk is not served |
 | 5 | EIO | Ceph or a stored object gave an unexpected result, or the output could not be written; a host has failed `lus host test` |
-| 11 | EAGAIN | a concurrent change interfered, or a group snapshot could not be taken in time; repeat the command |
+| 11 | EAGAIN | a concurrent change interfered, or a group snapshot could not be taken in time; with `--require-ack`, a daemon has not acknowledged; repeat the command |
 | 13 | EACCES | this client or the daemons lack the required cephx capabilities |
 | 16 | EBUSY | [another operation](operations.md#commands-that-overlap) conflicts with the command; the disk is mapped, pinned or locked by another client; the target, host or group to remove is in use; the daemon is still up, or no other daemon can take over its disks; an upgrade is in progress |
 | 17 | EEXIST | the object exists with different settings; the LUN, WWN or serial number is already in use |
@@ -64,7 +64,7 @@ Other errors of Ceph and of the operating system keep their own numbers.
 Each change atomically creates the next epoch of the LUS map, so concurrent commands all take effect, one after another. A command
 that revokes access or changes a secret waits until the daemons enforce the change, and until the commands that had started have completed.
 It waits about a second for a daemon that does not answer, and up to 10 s for one that does. It then names the daemons that did not
-acknowledge the change, and still exits with 0. Daemons that have stopped or are fenced are not waited for. A command that moves
+acknowledge the change, and exits with 0 unless you pass `--require-ack`. Daemons that have stopped or are fenced are not waited for. A command that moves
 logical units or marks daemons in or out returns once the map is updated; the daemons complete the work in the background.
 
 In a terminal that is too narrow for a listing, times are shortened and rows continue on further lines. A file or a pipe always gets one line for each row.
@@ -257,8 +257,12 @@ fn codes() -> String {
 
 #[test]
 fn reference_is_current() {
-    let pages =
-        [("doc/cli.md", reference()), ("doc/health.md", health()), ("tools/mgr/lus/codes.json", codes())];
+    let pages = [
+        ("doc/cli.md", reference()),
+        ("doc/health.md", health()),
+        ("tools/mgr/lus/codes.json", codes()),
+        ("doc/spec.schema.json", format!("{:#}\n", lus_spec::schema())),
+    ];
     for (page, wanted) in pages {
         let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../..").join(page);
         if std::env::var_os(BLESS).is_some() {

@@ -10,6 +10,8 @@ mod input;
 mod nvme;
 mod object_size;
 mod protections;
+mod remembered;
+mod scripts;
 mod settings;
 mod spec;
 mod support;

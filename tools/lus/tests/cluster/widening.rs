@@ -84,8 +84,10 @@ fn apply_lifts_a_restriction_without_confirmation_only_if_the_file_says_so() {
         (", read_only: false", "read-only mapping"),
     ];
     for (index, (value, name)) in lifted.into_iter().enumerate() {
-        apply(strict, "").data();
-        let mut keys = strict;
+        // The other restrictions would have the same effect.
+        let mut keys = lifted.map(|(value, _)| value);
+        keys[index] = strict[index];
+        apply(keys, "").data();
         keys[index] = "";
         assert!(apply(keys, "").failure(1).contains(name), "{name}");
         assert_eq!(apply(keys, "--dry-run -f json").json()["needs_confirmation"], true);
@@ -95,6 +97,9 @@ fn apply_lifts_a_restriction_without_confirmation_only_if_the_file_says_so() {
     }
     apply(strict, "").data();
     apply([""; 5], YES).data();
+    for moved in [["", "", allow, "", ""], ["", allow, "", "", ""], ["", "", allow, "", ""]] {
+        apply(moved, "").data();
+    }
 }
 
 #[test]

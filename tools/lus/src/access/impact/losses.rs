@@ -1,10 +1,11 @@
 //! The access, paths and disks that connected hosts lose between two maps.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
+use lus_map::access::{Access, DiskLoss, Rules};
 use lus_map::sessions::LiveHost;
-use lus_map::{Iqn, LuId, Lun, LunMapping, LusMap, Network};
+use lus_map::{Iqn, LuId, LusMap, Network};
 
 use crate::cli::output::first_few;
 
@@ -34,18 +35,19 @@ pub(super) fn describe(
         targets.entry(&live.target).or_default().entry(&live.initiator).or_default().push(live);
     }
     let (mut notes, mut advice) = (Vec::new(), BTreeSet::new());
+    let (old_access, new_access) = (Access::new(before, None), Access::new(after, None));
     for (target, hosts) in targets {
-        let disks = DiskChanges::new(before, after, target, only);
         for (host, sessions) in hosts {
-            let Some(old) = Rules::of(before, target, host) else { continue };
+            let name: Option<Iqn> = host.parse().ok();
+            let Some(old) = old_access.login_rules(target, name.as_ref()) else { continue };
             let mut note = |loss: Option<String>, for_nvme: Option<&'static str>| {
                 let Some(loss) = loss else { return };
                 notes.push(format!("connected host {host} of target {target} {loss}{when}"));
                 advice.extend(for_nvme.filter(|_| target.is_nqn()));
             };
-            let new = Rules::of(after, target, host);
+            let new = new_access.login_rules(target, name.as_ref());
             if only.is_none() {
-                match new.as_ref().map(|new| (old.tls, new.tls)) {
+                match new.as_ref().map(|[_, new]| (old[1].tls, new.tls)) {
                     Some((false, true)) => {
                         note(Some("loses any path without TLS".to_owned()), Some(TLS_ADVICE))
                     }
@@ -55,12 +57,17 @@ pub(super) fn describe(
                     _ => {}
                 }
                 match &new {
-                    Some(new) => note(old.lost_paths(new, before, &sessions), Some(NVME_ACCESS_ADVICE)),
+                    Some(new) => note(lost_paths(&old, new, before, &sessions), Some(NVME_ACCESS_ADVICE)),
                     None => note(Some("loses its access".to_owned()), Some(NVME_REMOVAL_ADVICE)),
                 }
             }
             if new.is_some() {
-                let (lost, protected) = disks.of(host);
+                let lost = old_access.lost_disks(&new_access, target, name.as_ref());
+                let [lost, protected] = [DiskLoss::All, DiskLoss::Writes].map(|kind| {
+                    let luns =
+                        lost.iter().filter(|(it, loss)| *loss == kind && only.is_none_or(|lu| lu == it.lu));
+                    luns.map(|(it, _)| format!("{} (LUN {})", before.lu_name(&it.lu), it.lun)).collect()
+                });
                 note(listing("loses", lost), Some(NVME_DISK_ADVICE));
                 note(listing("can no longer write to", protected), None);
             }
@@ -77,89 +84,30 @@ fn listing(verb: &str, names: BTreeSet<String>) -> Option<String> {
     (!names.is_empty()).then(|| format!("{verb} {}", first_few(names.into_iter())))
 }
 
-/// The restrictions on an admitted host. An empty list permits all addresses.
-struct Rules<'a> {
-    /// The address rules of the target and of the host.
-    sources: [&'a [Network]; 2],
-    portals: &'a [Network],
-    tls: bool,
-}
-
 fn permits(rule: &[Network], address: IpAddr) -> bool {
     rule.is_empty() || rule.iter().any(|network| network.contains(address))
 }
 
-impl<'a> Rules<'a> {
-    /// Returns `None` if the target does not admit the host.
-    fn of(map: &'a LusMap, target: &Iqn, host: &str) -> Option<Self> {
-        let found = map.target(target)?;
-        match host.parse().ok().and_then(|name| map.host(target, &name)) {
-            Some(host) => Some(Self {
-                sources: [&found.allow, &host.allow],
-                portals: map.portals_of(host),
-                tls: host.tls,
-            }),
-            None => found.open.then_some(Self { sources: [&found.allow, &[]], portals: &[], tls: false }),
+/// Takes the rules of the target and of the host.
+fn lost_paths(old: &[Rules; 2], new: &[Rules; 2], map: &LusMap, sessions: &[&LiveHost]) -> Option<String> {
+    let mut lost = BTreeSet::new();
+    for live in sessions {
+        for (old, new) in old
+            .iter()
+            .zip(new)
+            .map(|(old, new)| (&old.sources, &new.sources))
+            .filter(|(old, new)| old != new && !new.is_empty())
+        {
+            let refused = live.sources.iter().filter(|ip| permits(old, **ip) && !permits(new, **ip));
+            lost.extend(refused.map(|ip| format!("from {ip}")));
+            lost.extend(live.sources.is_empty().then(|| "from outside the new address rule".to_owned()));
         }
+        // The record does not say which of a daemon's own portals a session uses.
+        let daemon = map.daemon(&live.daemon.id).filter(|_| live.has_own_portal);
+        let own = daemon.into_iter().flat_map(|it| it.portals_for(&live.target)).map(SocketAddr::ip);
+        let portals = own.chain(live.floating.iter().copied());
+        let refused = portals.filter(|ip| permits(&old[1].portals, *ip) && !permits(&new[1].portals, *ip));
+        lost.extend(refused.map(|ip| format!("to {ip}")));
     }
-
-    fn lost_paths(&self, new: &Self, map: &LusMap, sessions: &[&LiveHost]) -> Option<String> {
-        let mut lost = BTreeSet::new();
-        for live in sessions {
-            for (old, new) in
-                self.sources.into_iter().zip(new.sources).filter(|(old, new)| old != new && !new.is_empty())
-            {
-                let refused = live.sources.iter().filter(|ip| permits(old, **ip) && !permits(new, **ip));
-                lost.extend(refused.map(|ip| format!("from {ip}")));
-                lost.extend(live.sources.is_empty().then(|| "from outside the new address rule".to_owned()));
-            }
-            // The record does not say which of a daemon's own portals a session uses.
-            let daemon = map.daemon(&live.daemon.id).filter(|_| live.has_own_portal);
-            let own = daemon.into_iter().flat_map(|it| it.portals_for(&live.target)).map(SocketAddr::ip);
-            let portals = own.chain(live.floating.iter().copied());
-            let refused = portals.filter(|ip| permits(self.portals, *ip) && !permits(new.portals, *ip));
-            lost.extend(refused.map(|ip| format!("to {ip}")));
-        }
-        listing("loses any path", lost)
-    }
-}
-
-/// The mappings of one target that have changed. The host `None` stands for all hosts.
-struct DiskChanges<'a> {
-    before: &'a LusMap,
-    /// The old mappings, by host.
-    changed: HashMap<Option<&'a str>, Vec<&'a LunMapping>>,
-    /// Whether each mapping of the new map is writable.
-    after: HashMap<(Option<&'a str>, Lun, LuId), bool>,
-}
-
-fn is_writable(map: &LusMap, mapping: &LunMapping) -> bool {
-    !mapping.read_only && map.lu(&mapping.lu).is_some_and(|lu| !lu.read_only)
-}
-
-impl<'a> DiskChanges<'a> {
-    fn new(before: &'a LusMap, after: &'a LusMap, target: &Iqn, only: Option<LuId>) -> Self {
-        let key = |it: &'a LunMapping| (it.host.as_ref().map(Iqn::as_str), it.lun, it.lu);
-        let luns = |map: &'a LusMap| map.luns(target).filter(|it| only.is_none_or(|lu| lu == it.lu));
-        let after: HashMap<_, _> = luns(after).map(|it| (key(it), is_writable(after, it))).collect();
-        let mut changed: HashMap<_, Vec<_>> = HashMap::new();
-        for old in luns(before).filter(|it| after.get(&key(it)) != Some(&is_writable(before, it))) {
-            changed.entry(key(old).0).or_default().push(old);
-        }
-        Self { before, changed, after }
-    }
-
-    /// Returns the disks that `host` loses, and those that become read-only for it.
-    fn of(&self, host: &'a str) -> (BTreeSet<String>, BTreeSet<String>) {
-        let (scopes, mut lost, mut protected) = ([None, Some(host)], BTreeSet::new(), BTreeSet::new());
-        for old in scopes.iter().filter_map(|scope| self.changed.get(scope)).flatten() {
-            let names = match scopes.iter().find_map(|scope| self.after.get(&(*scope, old.lun, old.lu))) {
-                None => &mut lost,
-                Some(false) if is_writable(self.before, old) => &mut protected,
-                Some(_) => continue,
-            };
-            names.extend(self.before.lu(&old.lu).map(|lu| format!("{} (LUN {})", lu.name(), old.lun)));
-        }
-        (lost, protected)
-    }
+    listing("loses any path", lost)
 }

@@ -1,16 +1,17 @@
-//! The access that a restore adds.
+//! The access that a restore adds, and the restrictions that it removes.
 
+use lus_map::access::{Access, Widening, widenings};
 use lus_map::backup::{Backup, EPOCHS_SKIPPED};
 use lus_map::{LusMap, Secrets, change};
 use lusd_ceph::Errno;
 use uuid::Uuid;
 
 use super::secrets::SecretsRestore;
-use crate::access::effective::Access;
-use crate::access::widening::{self, Gain, Widening, widenings};
 use crate::access::withdrawn;
+use crate::cli::confirm::{Findings, Risk};
 use crate::cli::error::{Failure, Result};
 use crate::cluster::session::Session;
+use crate::cluster::{commit, protection};
 
 /// Returns `current` if it shows the access that an administrator wants. An empty map does not if it belongs to another
 /// cluster, or was created in place of a lost one.
@@ -21,53 +22,81 @@ pub(super) fn baseline<'a>(current: Option<&'a LusMap>, backup: &Backup) -> Opti
     })
 }
 
-/// Describes the widenings and the withdrawn keys that need a confirmation. `fsid` is that of this cluster. Without a [`baseline`], only the
+/// Adds the widenings and the withdrawn keys that need a confirmation. `fsid` is that of this cluster. Without a [`baseline`], only the
 /// stored keys show what has changed since the backup.
-pub(super) async fn warning(
+pub(super) async fn add_risks(
     session: &Session,
     fsid: Uuid,
     baseline: Option<&LusMap>,
     backup: &Backup,
     secrets: &SecretsRestore,
-) -> Result<Option<String>> {
+    risks: &mut Findings<'_>,
+) -> Result<()> {
     let stored = match session.secrets().await {
         Ok(stored) => stored,
         // The restore of a backup without secrets needs no access to them.
         Err(_) if baseline.is_some() || backup.map().targets().all(|it| !it.iqn.is_nqn()) => None,
         Err(failure) => {
-            return Ok(Some(format!(
-                "the restore cannot check which hosts must use TLS: {}",
-                failure.message
-            )));
+            let why = format!("the restore cannot check which hosts must use TLS: {}", failure.message);
+            risks.add(Risk::WiderAccess, Failure::new(Errno::EPERM, why));
+            return Ok(());
         }
     };
     let merged = match secrets {
         SecretsRestore::Merge(saved) => {
-            stored.as_ref().map_or(Ok(Some(saved.clone())), |it| it.merged(saved))?
+            let own = stored.as_ref().unwrap_or(saved);
+            let merged = own.merged(saved)?.unwrap_or_else(|| own.clone());
+            Some(merged.without_withdrawn(saved)?.unwrap_or(merged))
         }
         SecretsRestore::Nothing | SecretsRestore::Lock { .. } => None,
     };
     let restored: Option<&Secrets> = merged.as_ref().or(stored.as_ref());
-    let compare =
-        |before| widenings(&Access::new(before, stored.as_ref()), &Access::new(backup.map(), restored));
-    let with_keys = |widened: Option<String>| {
-        let keys =
-            stored.as_ref().zip(restored).and_then(|(old, new)| withdrawn::list("the restore", old, new));
-        widened.into_iter().chain(keys).reduce(|one, other| format!("{one}\n{other}"))
+    // A damaged object must not prevent the recovery. `remember` reports it.
+    let remembered = session.remembered().await.unwrap_or_default();
+    let compare = |before| {
+        widenings(&Access::new(before, stored.as_ref()), &Access::new(backup.map(), restored), &remembered)
     };
-    if let Some(before) = baseline {
-        return Ok(with_keys(widening::list("the restore widens access", &compare(before))));
-    }
+    let keys = stored.as_ref().zip(restored).and_then(|(old, new)| withdrawn::list("the restore", old, new));
     let empty = LusMap::create(&change::create(fsid, &session.store().origin()))
         .map_err(|error| Failure::new(Errno::EIO, error.to_string()))?;
     // If the secrets have survived, a key that only the backup has was removed, perhaps with its host.
     // A daemon replaces lost secrets with an empty first version.
     let shows_removals = stored.as_ref().is_some_and(|it| it.version() > 1) && backup.is_from_cluster(fsid);
-    let is_evident =
-        |it: &Widening| it.ends_protection() || (shows_removals && it.gain() == Some(&Gain::Key));
-    let found = Vec::from_iter(compare(&empty).into_iter().filter(is_evident));
-    Ok(with_keys(widening::list(
-        "the keys that the cluster still has show that the restore widens access",
-        &found,
-    )))
+    let is_evident = |it: &Widening| match it {
+        Widening::Ends(_) => true,
+        Widening::Key(..) => shows_removals,
+        Widening::Admits(..) => false,
+    };
+    let widened = match baseline {
+        Some(before) => protection::list("the restore widens access", compare(before)),
+        None => protection::list(
+            "the keys and restrictions that the cluster still has show that the restore widens access",
+            compare(&empty).into_iter().filter(is_evident),
+        ),
+    };
+    risks.add_if_any(Risk::WiderAccess, widened);
+    risks.add_if_any(Risk::WithdrawnKeys, keys);
+    Ok(())
+}
+
+/// Adds the backup's remembered restrictions, and those of everything that `restored` drops from the `current` map.
+/// Returns a warning.
+pub(super) async fn remember(
+    session: &Session,
+    current: Option<&LusMap>,
+    backup: &Backup,
+    restored: &LusMap,
+) -> Option<String> {
+    let (secrets, mut evicted) = (session.secrets().await.ok().flatten(), 0);
+    let [old, new] = [current.unwrap_or(restored), restored].map(|map| Access::new(map, secrets.as_ref()));
+    let stored = session.store().edit_remembered(|all| {
+        evicted = all.add_removals(&old, &new, session.now());
+        evicted += all.merge(backup.remembered(), &new, !backup.is_from_cluster(restored.fsid()));
+    });
+    match stored.await {
+        Ok(_) => commit::eviction_warning(evicted),
+        Err(error) => {
+            Some(format!("the restrictions of removed hosts and disks are not remembered: {error}"))
+        }
+    }
 }

@@ -1,16 +1,17 @@
 //! The secrets of a backup. A restore that lacks a secret locks its host out with a random one.
 
+use std::collections::HashSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use lus_map::backup::Backup;
+use lus_map::backup::{Backup, BackupError};
 use lus_map::{Chap, Credentials, LusMap, Secrets, Subject};
 use lusd_ceph::Errno;
 
 use super::file;
 use crate::access::auth;
 use crate::cli::error::{Failure, Result};
-use crate::cli::output::first_few;
+use crate::cli::output::{first_few, print_stderr};
 use crate::cluster::session::Session;
 
 /// Reads the map, and the secrets if there are any. These are read before and after the map, so that a host that is
@@ -21,7 +22,7 @@ pub(super) async fn read_with_map(session: &Session) -> Result<(Arc<LusMap>, Opt
         (Some(before), Some(after)) => after.merged(before)?,
         _ => None,
     };
-    Ok((map, merged.or(after).filter(|secrets| secrets.count() > 0)))
+    Ok((map, merged.or(after).filter(|secrets| secrets.count() > 0 || secrets.has_withdrawals())))
 }
 
 /// The change that a restore makes to the stored secrets.
@@ -42,10 +43,25 @@ impl SecretsRestore {
         backup: &Backup,
         current: Option<&LusMap>,
     ) -> Result<Self> {
+        let file = file::secrets_path(path);
         if backup.secrets() == 0 {
+            // The file then has only withdrawn keys, or is left from another backup.
+            let why = match file::read(&file).map(|bytes| backup.secrets_from_bytes(&bytes)) {
+                Ok(Ok(saved)) => match session.secrets().await {
+                    Ok(_) => return Ok(Self::Merge(saved)),
+                    Err(failure) => failure.message,
+                },
+                Ok(Err(BackupError::OtherBackup)) => return Ok(Self::Nothing),
+                Err(failure) if failure.errno == Errno::ENOENT => return Ok(Self::Nothing),
+                Ok(Err(bad)) => bad.to_string(),
+                Err(failure) => failure.message,
+            };
+            print_stderr(format_args!(
+                "the keys that {} has withdrawn are not removed: {why}",
+                file.display()
+            ));
             return Ok(Self::Nothing);
         }
-        let file = file::secrets_path(path);
         match file::read(&file) {
             Err(failure) if failure.errno == Errno::ENOENT => {}
             bytes => {
@@ -119,11 +135,14 @@ impl SecretsRestore {
             Subject::Target(target) => restored.target(target).is_some(),
             Subject::Host(target, host) => restored.admits(target, host),
         };
-        let is_named =
-            |subject: &Subject| matches!(self, Self::Lock { subjects, .. } if subjects.contains(subject));
+        let named = if let Self::Lock { subjects, .. } = self {
+            HashSet::from_iter(subjects)
+        } else {
+            HashSet::new()
+        };
         let locked: Vec<String> = stored
             .iter()
-            .filter(|&(subject, chap)| chap.is_lock() && exists(subject) && !is_named(subject))
+            .filter(|&(subject, chap)| chap.is_lock() && exists(subject) && !named.contains(subject))
             .map(|(subject, _)| subject.to_string())
             .collect();
         (!locked.is_empty()).then(|| {
@@ -133,6 +152,23 @@ impl SecretsRestore {
                 first_few(locked.into_iter())
             )
         })
+    }
+
+    /// Removes the keys that the backup has withdrawn. The daemons must have the restored map first, because the replaced
+    /// one may admit their hosts.
+    pub(super) async fn remove_withdrawn(&self, session: &Session) -> Result<()> {
+        let Self::Merge(saved) = self else { return Ok(()) };
+        let step = |stored: &Secrets| stored.without_withdrawn(saved);
+        if session.secrets().await?.as_ref().map(step).transpose()?.flatten().is_some() {
+            if let Some(warning) = session.unconfirmed_warning()
+                && session.map().await?.meta().is_enabled()
+            {
+                return Err(Failure::new(Errno::EAGAIN, warning));
+            }
+            auth::await_map_on_daemons(session).await?;
+            session.change_secrets(step).await?;
+        }
+        Ok(())
     }
 
     /// Changes the stored secrets.

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeSet, HashMap};
 
+use lus_map::access::{Access, ended};
 use lus_map::operation::Operation;
 use lus_map::{Iqn, Logins, LuName, LusMap};
 use lus_spec::model::{Disk, Spec};
@@ -10,18 +11,19 @@ use lus_spec::{Action, Batch, Difference, ImageFacts, Op, exact_size};
 use lusd_ceph::Errno;
 use serde_json::json;
 
-use super::asked::is_asked;
+use super::asked::Asked;
 use super::confirm::Risks;
 use super::progress::Progress;
 use super::secrets::SecretChanges;
 use super::tls_keys::KeyChanges;
 use super::{ApplyArgs, map_or_empty};
 use crate::access::{auth, impact, lun};
+use crate::cli::confirm::{Findings, Risk};
 use crate::cli::error::{Failure, Result};
 use crate::cli::output::{Reply, count, first_few};
 use crate::cli::text;
-use crate::cluster::protection;
 use crate::cluster::session::Session;
+use crate::cluster::{commit, protection};
 use crate::lu::create::declared::{self, Images};
 use crate::lu::create::layout;
 
@@ -65,16 +67,24 @@ impl ApplyArgs {
         let mut risks = Risks::new(self);
         risks.add_plan(session, &spec, &plan, (&map, &after), &logins).await?;
         for (disk, doubt) in doubtful_names(&map, &disks, &plan, &found, &mut images).await? {
-            risks.add(disk.line, Errno::EPERM, format!("{} is a new, empty image; {doubt}", disk.name));
+            risks.add(
+                Risk::SuspectInput,
+                disk.line,
+                Errno::EPERM,
+                format!("{} is a new, empty image; {doubt}", disk.name),
+            );
         }
         let secrets = SecretChanges::plan(session, self, &spec, &after, &mut risks).await?;
         let keys = KeyChanges::plan(session, self, &spec, &map, &after, &mut risks).await?;
-        let ended = protection::ended(&map, &after, session.secrets_if_permitted().await?.as_ref());
+        let stored = session.secrets_if_permitted().await?;
+        let remembered =
+            if commit::adds_entries(&map, &after) { session.remembered().await? } else { Default::default() };
+        let (next, asked) = (secrets.applied_to(stored.as_ref())?, Asked::new(&spec, &map, &after));
+        let ends = ended(&Access::new(&map, stored.as_ref()), &Access::new(&after, Some(&next)), &remembered);
         let (asked, unasked): (Vec<_>, Vec<_>) =
-            ended.into_iter().partition(|it| is_asked(&spec, (&map, &after), it));
+            ends.into_iter().partition(|it| it.is_covered || asked.includes(it));
         risks.add_widenings(&unasked);
-        let warnings = risks.confirm()?;
-        let needs_confirmation = !self.really && !warnings.is_empty();
+        let risks = risks.confirm()?;
         let differences = plan.steps().filter_map(|step| step.difference.as_ref());
         let differences: Vec<Difference> = differences
             .chain(&found.differences)
@@ -82,7 +92,8 @@ impl ApplyArgs {
             .chain(&keys.differences)
             .cloned()
             .collect();
-        let mut notes: Vec<String> = found.notes.drain(..).chain(plan.notes).chain(warnings).collect();
+        let mut notes: Vec<String> =
+            found.notes.drain(..).chain(plan.notes).chain(risks.messages()).collect();
         notes.extend(protection::warning(&asked, &map, &after));
         if self.dry_run {
             notes.extend(impact::preview(session, &map, &after).await);
@@ -111,7 +122,7 @@ impl ApplyArgs {
                 )
             })?;
         }
-        Ok(self.reply(&differences, notes, needs_confirmation))
+        Ok(self.reply(&differences, notes, &risks))
     }
 
     fn read(&self) -> Result<Spec> {
@@ -240,17 +251,16 @@ impl ApplyArgs {
         Ok(detached)
     }
 
-    fn reply(&self, differences: &[Difference], mut notes: Vec<String>, needs_confirmation: bool) -> Reply {
+    fn reply(&self, differences: &[Difference], mut notes: Vec<String>, risks: &Findings<'_>) -> Reply {
         let plain: String = differences.iter().map(|difference| format!("{difference}\n")).collect();
         let json = json!({
             "changed": !differences.is_empty(),
             "dry_run": self.dry_run,
-            "needs_confirmation": needs_confirmation,
+            "needs_confirmation": risks.needed_options().is_some(),
+            "unconfirmed": risks.unconfirmed(),
             "changes": differences,
         });
-        if needs_confirmation {
-            notes.push("without --dry-run, this needs --yes-i-really-mean-it".to_owned());
-        }
+        notes.extend(risks.needed_options().map(|it| format!("without --dry-run, this needs {it}")));
         let summary = match (differences.len(), self.dry_run) {
             (0, _) => "nothing to change".to_owned(),
             (changes, true) => format!("nothing was changed; would make {}", count(changes, "change")),

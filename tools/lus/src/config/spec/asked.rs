@@ -1,51 +1,81 @@
-//! Decides whether a spec plainly asks for a widening of access. It does so with an entry or a value, but not by
-//! omitting one.
+//! Decides whether a spec asks for the end of a restriction. It does so with a value, but not by omitting one.
 
-use lus_map::{Iqn, LuId, LuName, LusMap};
-use lus_spec::model::{Mapping, Spec};
+use std::collections::{HashMap, HashSet};
 
-use crate::access::widening::{Gain, Widening};
+use lus_map::access::{Ended, Holder, Restriction};
+use lus_map::{Iqn, LuName, LusMap, Subject};
+use lus_spec::model::{Host, Mapping, Spec, Target};
 
-/// Whether `spec`, which turns the map `before` into `after`, asks for `widening`.
-pub(super) fn is_asked(spec: &Spec, (before, after): (&LusMap, &LusMap), widening: &Widening) -> bool {
-    let listed = |name: &Iqn| spec.targets.iter().find(|it| it.name == *name);
-    let is_disk = |name: &LuName, id: &LuId| {
-        after.lu(id).is_some_and(|lu| lu.name() == *name || lu.former_names.contains(name))
-    };
-    let (target, host, gain) = match widening {
-        Widening::Opened(target) => return listed(target).is_some_and(|it| it.open == Some(true)),
-        Widening::TargetSources(target, _) => return listed(target).is_some_and(|it| it.allow.is_some()),
-        Widening::DiskWritable(disk) => {
-            let mut writable = spec.disks.iter().filter(|it| it.read_only == Some(false));
-            return writable.any(|it| it.id == Some(disk.id) || is_disk(&it.name, &disk.id));
-        }
-        Widening::Host { target, host, gain } => (target, host.as_ref(), gain),
-    };
-    let Some(target) = listed(target) else { return false };
-    let entry = || target.hosts.iter().find(|it| Some(&it.name) == host);
-    let group = || {
-        let name = after.host(&target.name, host?)?.group.as_ref()?;
-        target.groups.iter().find(|it| it.name == *name)
-    };
-    match gain {
-        // No omission adds a host, a LUN or a key, or removes a secret that is in use.
-        Gain::Admission(_) | Gain::Disks(_) | Gain::Key | Gain::NoAuthentication => true,
-        Gain::Sources(_) => entry().is_some_and(|it| it.allow.is_some()),
-        Gain::PlainText => entry().is_some_and(|it| it.tls == Some(false)),
-        Gain::Portals(_) => {
-            let old = host.and_then(|host| before.host(&target.name, host));
-            let had_own = old.is_some_and(|it| !it.portals.is_empty() && !it.portals_of_group);
-            // An empty list, which export writes for each member of a group, only ends the host's own rule.
-            entry().and_then(|it| it.portals.as_ref()).is_some_and(|portals| had_own || !portals.is_empty())
-                || (!had_own && group().is_some_and(|it| it.portals.is_some()))
-        }
-        Gain::Writes(disk) => {
-            let asks = |luns: &[Mapping]| {
-                luns.iter().any(|it| it.read_only == Some(false) && is_disk(&it.disk, &disk.id))
-            };
-            asks(&target.luns)
-                || entry().is_some_and(|it| asks(&it.luns))
-                || group().is_some_and(|it| asks(&it.luns))
+/// A spec that turns the map `before` into `after`.
+pub(super) struct Asked<'a> {
+    spec: &'a Spec,
+    before: &'a LusMap,
+    after: &'a LusMap,
+    hosts: HashMap<(&'a Iqn, &'a Iqn), &'a Host>,
+    without_key: HashSet<&'a Subject>,
+}
+
+impl<'a> Asked<'a> {
+    pub(super) fn new(spec: &'a Spec, before: &'a LusMap, after: &'a LusMap) -> Self {
+        let hosts = spec.targets.iter().flat_map(|of| of.hosts.iter().map(|it| ((&of.name, &it.name), it)));
+        let without_key = spec.auth.iter().filter(|it| it.chap.is_none()).map(|it| &it.subject).collect();
+        Self { spec, before, after, hosts: hosts.collect(), without_key }
+    }
+
+    pub(super) fn includes(&self, ended: &Ended) -> bool {
+        let Holder::Disk(disk) = &ended.successor else {
+            let listed = self.spec.targets.iter().find(|it| Some(&it.name) == ended.successor.target());
+            return listed.is_some_and(|target| self.in_target(target, ended));
+        };
+        let entry = self.spec.disks.iter().find(|it| it.id == Some(disk.id) || self.is_disk(&it.name, ended));
+        entry.is_some_and(|it| match ended.restriction {
+            Restriction::ReadOnly => it.read_only == Some(false),
+            Restriction::Limits(_) => it.limits.is_some(),
+            _ => false,
+        })
+    }
+
+    fn is_disk(&self, name: &LuName, ended: &Ended) -> bool {
+        let lu = ended.successor.disk().and_then(|it| self.after.lu(&it.id));
+        lu.is_some_and(|lu| lu.backend.is_named(name) || lu.former_names.contains(name))
+    }
+
+    fn in_target(&self, target: &Target, ended: &Ended) -> bool {
+        let (iqn, host) = (&target.name, ended.successor.host());
+        let was_targets = matches!(ended.holder, Holder::Target(_));
+        let entry = host.and_then(|host| self.hosts.get(&(iqn, host)).copied());
+        let group = || {
+            let name = self.after.host(iqn, host?)?.group.as_ref()?;
+            target.groups.iter().find(|it| it.name == *name)
+        };
+        match ended.restriction {
+            Restriction::HostList => target.open == Some(true),
+            Restriction::Sources(_) => {
+                entry.is_some_and(|it| it.allow.is_some()) || (was_targets && target.allow.is_some())
+            }
+            Restriction::Tls => entry.is_some_and(|it| it.tls == Some(false)),
+            Restriction::Limits(_) => entry.is_some_and(|it| it.limits.is_some()),
+            Restriction::Key => {
+                host.is_some_and(|host| self.without_key.contains(&Subject::Host(iqn.clone(), host.clone())))
+                    || (was_targets && self.without_key.contains(&Subject::Target(iqn.clone())))
+            }
+            Restriction::Portals(_) => {
+                let old = host.and_then(|host| self.before.host(iqn, host));
+                let had_own = old.is_some_and(|it| !it.portals.is_empty() && !it.portals_of_group);
+                // An empty list only ends the host's own rule, and not that of its group.
+                entry
+                    .and_then(|it| it.portals.as_ref())
+                    .is_some_and(|it| had_own || ended.is_return || !it.is_empty())
+                    || (!had_own && group().is_some_and(|it| it.portals.is_some()))
+            }
+            Restriction::ReadOnly => {
+                let asks = |luns: &[Mapping]| {
+                    luns.iter().any(|it| it.read_only == Some(false) && self.is_disk(&it.disk, ended))
+                };
+                asks(&target.luns)
+                    || entry.is_some_and(|it| asks(&it.luns))
+                    || group().is_some_and(|it| asks(&it.luns))
+            }
         }
     }
 }

@@ -1,5 +1,6 @@
-//! The changes of `lus apply` that need `--yes-i-really-mean-it`.
+//! The changes of `lus apply` that need a confirmation.
 
+use lus_map::access::Ended;
 use lus_map::{Logins, LuName, LusMap, Secrets};
 use lus_spec::model::Spec;
 use lus_spec::plan::Plan;
@@ -7,41 +8,42 @@ use lus_spec::{Line, Op};
 use lusd_ceph::Errno;
 
 use super::ApplyArgs;
-use crate::access::widening::{self, Widening};
 use crate::access::withdrawn;
+use crate::cli::confirm::{Findings, Risk};
 use crate::cli::error::{Failure, Result};
 use crate::cli::output::count;
+use crate::cluster::protection;
 use crate::cluster::session::Session;
 use crate::daemons::portal;
 use crate::lu::create::declared;
 
-/// Collects the risks of one apply. One flag confirms them all, so the user must see them all at once.
+/// Collects the risks of one apply.
 pub(super) struct Risks<'a> {
     args: &'a ApplyArgs,
-    found: Vec<Failure>,
+    found: Findings<'a>,
     /// Whether a risk concerns a portal or a RAM disk. For compatibility with version 0.3, only those fail a dry run.
     fails_dry_run: bool,
 }
 
 impl<'a> Risks<'a> {
     pub(super) fn new(args: &'a ApplyArgs) -> Self {
-        Self { args, found: Vec::new(), fails_dry_run: false }
+        Self { args, found: Findings::new(&args.confirmation), fails_dry_run: false }
     }
 
-    pub(super) fn add(&mut self, line: Line, errno: Errno, why: String) {
-        self.found.push(self.args.at(line, Failure::new(errno, why)));
+    pub(super) fn add(&mut self, risk: Risk, line: Line, errno: Errno, why: String) {
+        self.found.add(risk, self.args.at(line, Failure::new(errno, why)));
     }
 
     /// Adds the widenings of access that the file does not ask for.
-    pub(super) fn add_widenings(&mut self, unasked: &[Widening]) {
+    pub(super) fn add_widenings(&mut self, unasked: &[Ended]) {
         let heading = format!("{}: the file widens access by what it omits", self.args.input.display());
-        self.found.extend(widening::list(&heading, unasked).map(|why| Failure::new(Errno::EPERM, why)));
+        self.found.add_if_any(Risk::WiderAccess, protection::list_ended(&heading, unasked));
     }
 
     /// Adds the withdrawn keys that the file brings back.
     pub(super) fn add_withdrawn(&mut self, stored: &Secrets, next: &Secrets) {
         let list = withdrawn::list(&format!("{}: the file", self.args.input.display()), stored, next);
-        self.found.extend(list.map(|why| Failure::new(Errno::EPERM, why)));
+        self.found.add_if_any(Risk::WithdrawnKeys, list);
     }
 
     /// Adds the risks of `plan`, which turns the map `before` into `after`.
@@ -53,8 +55,14 @@ impl<'a> Risks<'a> {
         (before, after): (&LusMap, &LusMap),
         logins: &Logins,
     ) -> Result<()> {
-        for step in plan.steps().filter(|_| !self.args.really) {
+        for step in plan.steps() {
+            let risk = match step.op {
+                Op::AddPortal(_) => Risk::SuspectInput,
+                Op::RemovePortal(_) => Risk::Disruption,
+                _ => Risk::DataLoss,
+            };
             let checked = match &step.op {
+                _ if self.args.confirmation.accepts(risk) => Ok(()),
                 Op::AddPortal(new) => portal::require_outside_ceph(session, new.address.ip()).await,
                 Op::RemovePortal(ip) => portal::require_unused(session, *ip).await,
                 Op::Pin(name @ LuName::Ram(_), Some(to)) => declared::check_pin(before, name, to),
@@ -65,7 +73,7 @@ impl<'a> Risks<'a> {
             };
             match checked {
                 Err(failure) if [Errno::EPERM, Errno::EBUSY].contains(&failure.errno) => {
-                    self.found.push(self.args.at(step.line, failure));
+                    self.found.add(risk, self.args.at(step.line, failure));
                     self.fails_dry_run = true;
                 }
                 other => other?,
@@ -74,6 +82,7 @@ impl<'a> Risks<'a> {
         for (removal, host) in lus_spec::removals_in_use(plan, before, after, logins) {
             let (kind, name) = (removal.kind, &removal.name);
             self.add(
+                Risk::Disruption,
                 0,
                 Errno::EBUSY,
                 format!("removing {kind} {name} takes a disk from {host}, which is logged in"),
@@ -85,27 +94,25 @@ impl<'a> Risks<'a> {
                  complete, add the line '{}'",
                 lus_spec::END_LINE
             );
-            self.add(0, Errno::EBUSY, why);
+            self.add(Risk::SuspectInput, 0, Errno::EBUSY, why);
         }
         let deleted = session.store().snapshots().deleted_by(Some(before), after).await?;
         if deleted > 0 {
             let why = format!("a lower 'keep' will *PERMANENTLY DELETE* {}", count(deleted, "snapshot"));
-            self.found.push(Failure::new(Errno::EPERM, format!("{}: {why}", self.args.input.display())));
+            self.found.add(
+                Risk::DataLoss,
+                Failure::new(Errno::EPERM, format!("{}: {why}", self.args.input.display())),
+            );
         }
         Ok(())
     }
 
-    /// Returns the risks as notes for the user, if they are confirmed or this is a dry run.
+    /// Returns the risks, if they are confirmed or this is a dry run.
     ///
     /// # Errors
     /// All risks otherwise.
-    pub(super) fn confirm(self) -> Result<Vec<String>> {
-        let errno = self.found.first().map(|first| first.errno);
-        let messages: Vec<String> = self.found.into_iter().map(|risk| risk.message).collect();
-        let may_proceed = self.args.really || (self.args.dry_run && !self.fails_dry_run);
-        let Some(errno) = errno.filter(|_| !may_proceed) else { return Ok(messages) };
-        let advice = "nothing was changed; correct the file, or pass --yes-i-really-mean-it (with --dry-run to see \
-                      all changes first)";
-        Err(Failure::new(errno, format!("{}\n{advice}", messages.join("\n"))))
+    pub(super) fn confirm(self) -> Result<Findings<'a>> {
+        let refusal = self.found.refusal("see all changes with --dry-run, and correct the file, or");
+        refusal.filter(|_| !self.args.dry_run || self.fails_dry_run).map_or(Ok(self.found), Err)
     }
 }

@@ -12,6 +12,7 @@ use lusd_ceph::Errno;
 use super::ApplyArgs;
 use super::confirm::Risks;
 use crate::access::auth::{self, ACK_TIMEOUT};
+use crate::cli::confirm::Risk;
 use crate::cli::error::{Failure, Result};
 use crate::cli::output::count;
 use crate::cli::text;
@@ -46,7 +47,7 @@ impl SecretChanges {
                 before.inspect(|_| changes.remove(subject));
                 continue;
             };
-            let warn = |why| risks.add(*line, Errno::EPERM, why);
+            let warn = |why| risks.add(Risk::SuspectInput, *line, Errno::EPERM, why);
             let wanted = resolve(session, &args.input, subject, chap, before, warn)
                 .map_err(|it| args.at(*line, it))?;
             if before.is_some_and(|it| (&it.initiator, &it.target) == (&wanted.initiator, &wanted.target)) {
@@ -92,6 +93,13 @@ impl SecretChanges {
             risks.add_withdrawn(&stored, &stored.with_changes(&changes.set)?);
         }
         Ok(changes)
+    }
+
+    /// Returns `stored` with all changes.
+    pub(super) fn applied_to(&self, stored: Option<&Secrets>) -> Result<Secrets> {
+        let stored = stored.cloned().unwrap_or_else(|| Secrets::new(Default::default()));
+        let changes = [&self.set[..], &self.removed[..]].concat();
+        Ok(if changes.is_empty() { stored } else { stored.with_changes(&changes)? })
     }
 
     /// The subjects whose secrets change.

@@ -11,6 +11,7 @@ use lusd_ceph::Errno;
 use super::ApplyArgs;
 use super::confirm::Risks;
 use crate::access::{auth, tls};
+use crate::cli::confirm::Risk;
 use crate::cli::error::{Failure, Result};
 use crate::cli::text;
 use crate::cluster::session::Session;
@@ -64,7 +65,7 @@ impl KeyChanges {
                          its replacement",
                         subject(&host)
                     );
-                    risks.add(entry.line, Errno::EPERM, why);
+                    risks.add(Risk::WithdrawnKeys, entry.line, Errno::EPERM, why);
                 }
                 changes.differences.push(action.on("tls key", subject(&host), details));
                 changes.added.push((host, TlsChange::Add(key)));

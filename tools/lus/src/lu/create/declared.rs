@@ -229,10 +229,18 @@ impl<'a> Images<'a> {
         if has_identity(disk) {
             self.provenance(map).await?.check_image(disk, (&pool, spec), Some(&image_id)).await?;
         }
+        let former = Former::read(&pool, &image_id).await?;
+        // The id alone also names a saved identity.
+        let saved_wwn = former.iter().flat_map(Former::identities).find(|(id, _)| Some(*id) == disk.id);
+        let wwn = given.wwn.clone().or_else(|| saved_wwn?.1.parse().ok());
         let (restored, notes) =
-            given.with_former(Former::read(&pool, &image_id).await?.as_ref(), &disk.name, &image_id);
-        // An entry with an id is complete, and must not be mixed with an identity that the image had at another time.
+            Identity { wwn, ..given.clone() }.with_former(former.as_ref(), &disk.name, &image_id);
+        // An entry with an id has its own settings, and must not get an identity that the image had at another time.
         let identity = match disk.id {
+            Some(id) if restored.id == Some(id) => {
+                let Identity { read_only, detect_zeroes, limits, settings, .. } = given;
+                Identity { read_only, detect_zeroes, limits, settings, ..restored }
+            }
             Some(_) => Identity { block_size: restored.block_size, ..given },
             None => {
                 found.notes = notes.iter().map(|note| format!("{spec}: {note}")).collect();

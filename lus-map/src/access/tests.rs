@@ -1,15 +1,20 @@
-//! Checks [`widenings`] against an oracle that tries every request on a plain description of a site.
+//! Checks the comparisons against an oracle that tries every request on a plain description of a site.
+
+mod returns;
 
 use std::net::IpAddr;
 
-use lus_map::change::lun::MapLun;
-use lus_map::secrets::TlsChange;
-use lus_map::tls::TlsKey;
-use lus_map::{Chap, Credentials, DhchapKey, HostKey, Logins, Secrets, Subject, change};
 use proptest::prelude::*;
 
 use super::*;
-use crate::testing::{empty, lu_id, origin, then, with_lu};
+use crate::change::lu::AddLu;
+use crate::change::lun::MapLun;
+use crate::secrets::TlsChange;
+use crate::testing::{START, first, seeded};
+use crate::tls::TlsKey;
+use crate::{
+    Backend, Change, Chap, Credentials, DhchapKey, Epoch, HostKey, Logins, Network, Origin, Refusal, change,
+};
 
 const RULES: [&[&str]; 4] = [&[], &["10.0.0.0/8"], &["10.1.0.0/16"], &["10.1.0.0/16", "192.0.2.0/24"]];
 const ADDRESSES: [&str; 4] = ["10.1.0.1", "10.2.0.1", "192.0.2.1", "198.51.100.1"];
@@ -46,6 +51,35 @@ struct Request {
     writes: bool,
 }
 
+fn origin() -> Origin {
+    crate::testing::origin(Epoch(1), START)
+}
+
+fn then(map: &LusMap, request: impl Fn(&LusMap, &Origin) -> Result<Change, Refusal>) -> LusMap {
+    match request(map, &origin()).unwrap() {
+        Change::Make { increment, .. } => map.apply(&increment).unwrap(),
+        Change::Already { .. } => map.clone(),
+    }
+}
+
+fn lu_id(disk: usize) -> LuId {
+    LuId(uuid::Uuid::from_u128(disk as u128 + 1))
+}
+
+fn disk_name(disk: usize) -> String {
+    format!("rbd/{disk}")
+}
+
+fn add_disk(map: &LusMap, origin: &Origin, disk: usize, id: LuId) -> Result<Change, Refusal> {
+    let image = crate::ImageSpec::new("rbd", "", &disk.to_string()).unwrap();
+    change::lu::add(map, origin, &AddLu::new(id, Backend::Rbd { image, image_id: format!("1{disk}") }))
+}
+
+fn mapping(target: &Iqn, host: Option<usize>, disk: usize, writable: bool) -> MapLun {
+    let (lu, lun) = (disk_name(disk).parse().unwrap(), crate::Lun::new(disk as u16 + 1));
+    MapLun { target: target.clone(), lu, lun, host: host.map(host_name), deleted: true, read_only: !writable }
+}
+
 fn target() -> Iqn {
     "nqn.s".parse().unwrap()
 }
@@ -78,7 +112,8 @@ impl Site {
 
     fn build(&self) -> (LusMap, Secrets) {
         let (target, mut secrets) = (target(), Secrets::new(Default::default()));
-        let mut map = (0..DISKS).fold(empty(), |map, disk| with_lu(&map, disk as u128 + 1));
+        let mut map = (0..DISKS)
+            .fold(first(), |map, disk| then(&map, |map, origin| add_disk(map, origin, disk, lu_id(disk))));
         map = then(&map, |map, origin| change::target::create(map, origin, &target, self.open));
         map = then(&map, |map, origin| change::allow::target(map, origin, &target, &networks(self.rule)));
         if let Some(key) = self.key {
@@ -101,13 +136,11 @@ impl Site {
                 secrets = secrets.with_tls(&add, origin().when).unwrap().unwrap();
             }
             let own = (0..DISKS).filter(|disk| self.shared[*disk].is_none());
-            mappings.extend(own.map(|disk| (Some(host.clone()), disk, entry.own[disk])));
+            mappings.extend(own.map(|disk| (Some(number), disk, entry.own[disk])));
         }
         for (host, disk, writable) in mappings {
             let Some(writable) = writable else { continue };
-            let lu = format!("rbd/{}", disk + 1).parse().unwrap();
-            let request =
-                MapLun { target: target.clone(), lu, lun: None, host, deleted: false, read_only: !writable };
+            let request = mapping(&target, host, disk, writable);
             map = then(&map, |map, origin| change::lun::map(map, origin, &request, &Logins::default()));
         }
         (map, secrets)
@@ -146,26 +179,31 @@ fn requests() -> Vec<Request> {
 
 fn compare(before: &Site, after: &Site) -> Vec<Widening> {
     let (before, after) = (before.build(), after.build());
-    widenings(&Access::new(&before.0, Some(&before.1)), &Access::new(&after.0, Some(&after.1)))
+    widenings(
+        &Access::new(&before.0, Some(&before.1)),
+        &Access::new(&after.0, Some(&after.1)),
+        &Remembered::default(),
+    )
 }
 
 /// Whether `widening` can be the reason why `request` has become possible.
 fn explains(widening: &Widening, request: &Request, before: &Site, after: &Site) -> bool {
     let is_outside = |rule: &[Network]| !rule.iter().any(|it| it.contains(request.source));
-    let is_disk = |disk: &Disk| disk.id == lu_id(request.disk as u128 + 1);
+    let is_disk = |disk: &Disk| disk.id == lu_id(request.disk);
     let is_listed = [before, after].iter().any(|it| it.hosts.get(request.host).is_some_and(Option::is_some));
+    let host = is_listed.then(|| host_name(request.host));
     match widening {
-        Widening::TargetSources(_, rule) => is_outside(rule),
-        Widening::Host { host, gain, .. } if *host == is_listed.then(|| host_name(request.host)) => {
-            match gain {
-                Gain::Admission(disks) | Gain::Disks(disks) => disks.iter().any(is_disk),
-                Gain::Writes(disk) => request.writes && is_disk(disk),
-                Gain::Sources(rule) => is_outside(rule),
-                Gain::PlainText | Gain::NoAuthentication | Gain::Key => true,
-                Gain::Portals(_) => false,
-            }
+        Widening::Admits(_, whom, disks) => *whom == host && disks.iter().any(is_disk),
+        Widening::Key(_, whom) => *whom == host,
+        Widening::Ends(it) => {
+            it.holder.host().is_none_or(|it| Some(it) == host.as_ref())
+                && match &it.restriction {
+                    Restriction::ReadOnly => request.writes && it.holder.disk().is_some_and(is_disk),
+                    Restriction::Sources(rule) => is_outside(rule),
+                    Restriction::Tls | Restriction::Key => true,
+                    Restriction::HostList | Restriction::Portals(_) | Restriction::Limits(_) => false,
+                }
         }
-        _ => false,
     }
 }
 
@@ -179,6 +217,27 @@ fn sites() -> impl Strategy<Value = Site> {
 }
 
 proptest! {
+    #![proptest_config(seeded(256))]
+
+    #[test]
+    fn revocation_waits_for_the_disk_of_every_request_that_becomes_impossible(before in sites(), other in sites(), masks: [u16; 2]) {
+        let after = before.mixed(&other, masks[0] & masks[1]);
+        let (old, new) = (before.build().0, after.build().0);
+        let revoked = revoked_lus(&old, &new, &old.diff(&new)).unwrap_or_default();
+        // A connection outlasts its keys, but not a new need for TLS.
+        let keys = [None, Some(1), Some(2)];
+        let goes_on = |it: &Request| {
+            keys.iter().any(|key| keys.iter().any(|tls| after.allows(&Request { key: *key, tls_key: it.tls_key.and(*tls), ..*it })))
+        };
+        for request in requests().iter().filter(|it| before.allows(it) && !goes_on(it)) {
+            prop_assert!(revoked.contains(&lu_id(request.disk)), "{request:?}");
+        }
+        for host in (0..=HOSTS).map(host_name) {
+            let lost = Access::new(&old, None).lost_disks(&Access::new(&new, None), &target(), Some(&host));
+            prop_assert!(lost.iter().all(|(it, _)| revoked.contains(&it.lu)));
+        }
+    }
+
     #[test]
     fn every_request_that_becomes_possible_is_named(before in sites(), other in sites(), masks: [u16; 2]) {
         // Few settings change at once, so that one widening does not stand in for another.
@@ -209,6 +268,8 @@ proptest! {
             (host.rule, host.tls_key, host.own) = (2, host.tls_key.or(Some(1)), [None; DISKS]);
         }
         prop_assert_eq!(compare(&before, &after), Vec::new());
+        let (wide, narrow) = (before.build().0, after.build().0);
+        prop_assert_eq!(revoked_lus(&narrow, &wide, &narrow.diff(&wide)), None, "the reverse revokes nothing");
     }
 }
 
@@ -218,11 +279,9 @@ fn host_that_leaves_an_open_target_loses_each_protection() {
     let after = Site { open: true, ..Site::default() };
     let before = Site { hosts: [Some(host), None], ..after.clone() };
     assert_eq!(
-        list("this", &compare(&before, &after)).unwrap(),
-        "this:
-    ends the address rule 10.0.0.0/8 of host 'nqn.h0' of target 'nqn.s'
-    ends the TLS requirement of host 'nqn.h0' of target 'nqn.s'
-    ends the authentication of host 'nqn.h0' of target 'nqn.s'"
+        Vec::from_iter(compare(&before, &after).iter().map(ToString::to_string)),
+        ["address rule 10.0.0.0/8", "TLS requirement", "authentication"]
+            .map(|it| format!("ends the {it} of host 'nqn.h0' of target 'nqn.s'"))
     );
 }
 
@@ -232,10 +291,26 @@ fn stored_tls_key_shows_the_requirement_of_a_lost_map() {
         hosts: [Some(HostEntry { tls_key, ..HostEntry::default() }), None],
         ..Site::default()
     };
-    let (lost, (with_tls, secrets)) = (empty(), site(Some(1)).build());
+    let (lost, (with_tls, secrets)) = (first(), site(Some(1)).build());
     let ends_tls = |map: &LusMap| {
-        let found = widenings(&Access::new(&lost, Some(&secrets)), &Access::new(map, Some(&secrets)));
-        found.iter().any(|it| it.gain() == Some(&Gain::PlainText))
+        let found = ended(
+            &Access::new(&lost, Some(&secrets)),
+            &Access::new(map, Some(&secrets)),
+            &Remembered::default(),
+        );
+        found.iter().any(|it| it.restriction == Restriction::Tls)
     };
     assert!(ends_tls(&site(None).build().0) && !ends_tls(&with_tls));
+}
+
+#[test]
+fn rule_can_move_between_a_host_and_its_target() {
+    let site = |of_target, rule| Site {
+        rule: of_target,
+        hosts: [Some(HostEntry { rule, ..HostEntry::default() }), None],
+        ..Site::default()
+    };
+    assert_eq!(compare(&site(0, 2), &site(2, 0)), []);
+    assert_eq!(compare(&site(2, 0), &site(0, 2)), []);
+    assert_eq!(compare(&site(0, 2), &site(1, 0)).len(), 1);
 }

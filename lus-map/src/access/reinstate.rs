@@ -1,0 +1,142 @@
+//! Gives returning hosts and disks their restrictions back, for clients that can neither state nor confirm them.
+//!
+//! Invariant: no host loses access that it had before the change, and no host gets the restriction of another.
+
+use std::collections::BTreeSet;
+
+use super::rules::common;
+use super::{Access, Ended, Holder, Restriction};
+use crate::change::{Change, Draft, Refusal, together};
+use crate::increment::{Increment, Origin};
+use crate::map::LusMap;
+use crate::model::{ALLOWED_MAX, Host, LunMapping, NETWORKS_MAX, READ_ONLY_WRITER};
+use crate::secrets::Subject;
+use crate::value::id::{Iqn, LuId};
+use crate::value::network::Network;
+
+/// A change with the restrictions that could be reinstated. Compare again to find the others.
+#[derive(Debug)]
+pub struct Reinstatement {
+    /// Replaces the original change.
+    pub change: Change,
+    /// The subjects that must have a key before the change is committed.
+    pub keys: BTreeSet<Subject>,
+}
+
+/// Extends `increment`, which turns `before` into `after` and has `ended` these restrictions.
+///
+/// # Errors
+/// The map rejects a restriction, for example because a daemon is too old for it.
+pub fn reinstate(
+    (before, after): (&Access<'_>, &Access<'_>),
+    increment: &Increment,
+    ended: &[Ended],
+) -> Result<Reinstatement, Refusal> {
+    let returns = || ended.iter().filter(|it| it.is_return);
+    let places =
+        Vec::from_iter(returns().filter_map(|it| Some((place(before, after, it)?, &it.restriction))));
+    let keys = places.iter().filter_map(|place| match place {
+        (Holder::Target(target), Restriction::Key) => Some(Subject::Target(target.clone())),
+        (Holder::Host(target, host), Restriction::Key) => Some(Subject::Host(target.clone(), host.clone())),
+        _ => None,
+    });
+    let read_only = BTreeSet::from_iter(
+        places.iter().filter_map(|(place, _)| Some((place.target()?, place.host(), place.disk()?.id))),
+    );
+    let steps = [None].into_iter().chain(places.iter().map(Some)).map(|step| {
+        let read_only = &read_only;
+        move |map: &LusMap, origin: &Origin| {
+            let Some((place, restriction)) = step else {
+                return Ok(Change::Make { increment: increment.clone(), message: String::new() });
+            };
+            let mut draft = Draft::new(map, origin);
+            match place {
+                Holder::Mapping(target, host, disk) => after
+                    .mapping((target, host.as_ref()), disk.id)
+                    .and_then(|it| protect(&mut draft, map, it, read_only)),
+                _ => restrict(&mut draft, map, place, restriction),
+            };
+            draft.finish(String::new(), String::new())
+        }
+    });
+    Ok(Reinstatement {
+        change: together(before.map, &increment.origin, &increment.why, "", steps)?,
+        keys: keys.collect(),
+    })
+}
+
+/// The entry that can take the restriction, if there is one.
+fn place(before: &Access<'_>, after: &Access<'_>, ended: &Ended) -> Option<Holder> {
+    let Ended { holder, successor, .. } = ended;
+    let is_unused = |target: &Iqn| before.mappings.keys().all(|(of, _)| *of != target);
+    match (holder, successor) {
+        // The new name of a target.
+        (Holder::Target(old), Holder::Host(new, _)) if after.map.target(old).is_none() && is_unused(new) => {
+            return Some(Holder::Target(new.clone()));
+        }
+        (_, Holder::Target(target)) => is_unused(target),
+        (_, Holder::Host(target, host)) => {
+            !before.map.admits(target, host) || before.view((target, Some(host))).next().is_none()
+        }
+        (_, Holder::Mapping(_, None, _)) => holder.host().is_none() && before.rules(successor).is_none(),
+        (_, Holder::Mapping(..) | Holder::Disk(_)) => true,
+    }
+    .then(|| successor.clone())
+}
+
+/// Returns `None` if `place` cannot express the restriction together with its own.
+fn restrict(draft: &mut Draft<'_>, map: &LusMap, place: &Holder, restriction: &Restriction) -> Option<()> {
+    let both =
+        |own: &[Network], rule: &[Network], max| common(own, rule).filter(|it| (1..=max).contains(&it.len()));
+    match (place, restriction) {
+        (Holder::Target(target), Restriction::Sources(rule)) => {
+            let mut target = map.target(target)?.clone();
+            target.allow = both(&target.allow, rule, ALLOWED_MAX)?;
+            draft.put(&target);
+        }
+        (Holder::Host(target, host), _) => {
+            let mut host: Host = map.host(target, host)?.clone();
+            match restriction {
+                Restriction::Sources(rule) => host.allow = both(&host.allow, rule, ALLOWED_MAX)?,
+                Restriction::Portals(rule) => {
+                    (host.portals, host.portals_of_group) =
+                        (both(map.portals_of(&host), rule, NETWORKS_MAX)?, false);
+                }
+                Restriction::Tls => host.tls = true,
+                Restriction::Limits(limits) => host.limits = host.limits.is_none().then_some(*limits)?,
+                Restriction::Key | Restriction::HostList | Restriction::ReadOnly => return None,
+            }
+            host.update_min_writer();
+            draft.put(&host);
+        }
+        (Holder::Disk(disk), Restriction::ReadOnly) => {
+            draft.put(&map.lu(&disk.id)?.edited(|lu| lu.read_only = true))
+        }
+        (Holder::Disk(disk), Restriction::Limits(limits)) => {
+            draft.put(&map.lu(&disk.id).filter(|lu| lu.limits.is_none())?.edited(|lu| lu.limits = *limits));
+        }
+        _ => return None,
+    }
+    Some(())
+}
+
+/// Makes `mapping` read-only. A group's LUN has one mode, so the mappings of all members must be `wanted`.
+fn protect(
+    draft: &mut Draft<'_>,
+    map: &LusMap,
+    mapping: &LunMapping,
+    wanted: &BTreeSet<(&Iqn, Option<&Iqn>, LuId)>,
+) -> Option<()> {
+    let LunMapping { target, lu, .. } = mapping;
+    if let Some(name) = &mapping.group {
+        map.members(target, name)
+            .all(|it| wanted.contains(&(target, Some(&it.initiator), *lu)))
+            .then_some(())?;
+        let mut group = map.group(target, name)?.clone();
+        group.luns.iter_mut().find(|it| it.lu == *lu)?.read_only = true;
+        draft.put(&group);
+    }
+    let min_writer = mapping.min_writer.max(READ_ONLY_WRITER);
+    draft.put(&LunMapping { read_only: true, min_writer, ..mapping.clone() });
+    Some(())
+}

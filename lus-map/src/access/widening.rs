@@ -1,0 +1,314 @@
+//! The access that a change adds. Each caller decides which of it the user has asked for.
+//!
+//! Invariants:
+//! - If a login, a read or a write is possible only after the change, a widening names its host, target or disk.
+//! - A rule that goes away together with the access that it restricted is no widening, until that access returns.
+//! - A host that gets a disk is compared with the way in which it had that disk, also through another target.
+
+use std::cell::OnceCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use super::holder::DiskIndex;
+use super::{Access, Audience, Disk, Holder, Remembered, Restriction, Rules, is_real};
+use crate::model::LunMapping;
+use crate::model::key::HostKey;
+use crate::tls::TlsKey;
+use crate::value::id::{Iqn, LuId};
+
+/// A restriction that no longer applies.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Ended {
+    /// The entry that had the restriction.
+    pub holder: Holder,
+    /// The entry that lacks it. It differs from `holder` if, for example, the target has another name now.
+    pub successor: Holder,
+    /// The restriction.
+    pub restriction: Restriction,
+    /// Whether the host or disk is being added, so that the restriction can be [reinstated](super::reinstate()).
+    pub is_return: bool,
+    /// Whether other rules have the same effect, so that no access widens.
+    pub is_covered: bool,
+}
+
+/// One way in which a change gives more access. The host `None` stands for any unlisted host.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Widening {
+    /// A restriction ends.
+    Ends(Box<Ended>),
+    /// A target admits a host, or gives it these further disks.
+    Admits(Iqn, Option<Iqn>, Vec<Disk>),
+    /// A key that was not valid for a target's host becomes valid.
+    Key(Iqn, Option<Iqn>),
+}
+
+/// Lists the ways in which `after` gives more access than `before`.
+pub fn widenings(before: &Access<'_>, after: &Access<'_>, remembered: &Remembered) -> Vec<Widening> {
+    let ends = ended(before, after, remembered).into_iter().filter(|it| !it.is_covered);
+    let mut found = Vec::from_iter(ends.map(|it| Widening::Ends(Box::new(it))));
+    for &audience in before.audiences().union(&after.audiences()).filter(|it| after.admits(**it)) {
+        let ((target, host), old) = (audience, before.login_rules(audience.0, audience.1));
+        let new =
+            after.view(audience).filter(|it| old.is_none() || before.mapping(audience, it.lu).is_none());
+        let disks = Vec::from_iter(new.filter_map(|it| after.map.lu(&it.lu)).map(Disk::of));
+        if old.is_none() || !disks.is_empty() {
+            found.push(Widening::Admits(target.clone(), host.cloned(), disks));
+        }
+        let [old_key, new_key] = [before.secrets, after.secrets].map(|it| it?.at_login(Some(target), host));
+        let has_new_key = new_key
+            .is_some_and(|new| !new.is_lock() && old_key.is_none_or(|old| old.initiator != new.initiator));
+        let has_new_tls_key =
+            tls_keys(after, audience).iter().any(|it| !tls_keys(before, audience).contains(it));
+        // A first key only restricts a host that needed none.
+        let needed = |it: Restriction| old.as_ref().is_none_or(|old| it.is_enforced_by(old.each_ref()));
+        if (has_new_key && needed(Restriction::Key)) || (has_new_tls_key && needed(Restriction::Tls)) {
+            found.push(Widening::Key(target.clone(), host.cloned()));
+        }
+    }
+    found
+}
+
+fn tls_keys<'a>(access: &Access<'a>, (target, host): Audience<'_>) -> &'a [TlsKey] {
+    let key = host.map(|host| HostKey { target: target.clone(), initiator: host.clone() });
+    access.secrets.zip(key).map_or(&[], |(secrets, key)| secrets.tls_keys(&key))
+}
+
+/// Lists the restrictions that `before` has, or that are `remembered`, and that `after` lacks.
+pub fn ended(before: &Access<'_>, after: &Access<'_>, remembered: &Remembered) -> Vec<Ended> {
+    let comparison =
+        Comparison { before, after, remembered, disks: OnceCell::new(), routes: OnceCell::new() };
+    let mut audiences: BTreeSet<Audience<'_>> = before.audiences();
+    // An open target also admits the restricted hosts of other targets.
+    let named = audiences.iter().filter_map(|it| it.1).chain(remembered.iter().filter_map(|it| it.0.host()));
+    let named = BTreeSet::from_iter(named);
+    audiences.extend(after.audiences());
+    for target in after.map.targets().filter(|it| it.open).map(|it| &it.iqn) {
+        if !before.admits((target, None)) || !comparison.changed_mappings((target, None)).is_empty() {
+            audiences.extend(
+                named.iter().filter(|it| it.is_nqn() == target.is_nqn()).map(|it| (target, Some(*it))),
+            );
+        }
+    }
+    let (mut found, mut shared) = (comparison.of_disks(), Vec::new());
+    for audience @ (target, host) in audiences {
+        let holder = login_holder(audience);
+        if after.rules(&holder).is_none() {
+            continue;
+        }
+        found.extend(comparison.compare(&holder, &holder));
+        let is_new = host.is_some() && !before.admits(audience);
+        let changed = match host {
+            _ if is_new => after.view(audience).collect(),
+            // A target sorts before its hosts.
+            None => {
+                shared = comparison.changed_mappings((target, None));
+                shared.clone()
+            }
+            Some(_) => [comparison.changed_mappings(audience), shared.clone()].concat(),
+        };
+        found.extend(changed.into_iter().flat_map(|new| comparison.of_mapping(audience, is_new, new)));
+    }
+    let mut seen = BTreeSet::new();
+    found.retain(|it| seen.insert((it.holder.clone(), it.successor.clone(), it.restriction.to_string())));
+    found
+}
+
+fn login_holder((target, host): Audience<'_>) -> Holder {
+    host.map_or_else(|| Holder::Target(target.clone()), |host| Holder::Host(target.clone(), host.clone()))
+}
+
+/// The present and remembered mappings, by their LU in the new map and by their host.
+type Routes<'a> = BTreeMap<(LuId, Option<&'a Iqn>), Vec<Holder>>;
+
+struct Comparison<'a> {
+    before: &'a Access<'a>,
+    after: &'a Access<'a>,
+    remembered: &'a Remembered,
+    disks: OnceCell<DiskIndex<'a>>,
+    routes: OnceCell<Routes<'a>>,
+}
+
+impl<'a> Comparison<'a> {
+    fn disks(&self) -> &DiskIndex<'a> {
+        self.disks.get_or_init(|| DiskIndex::new(self.after.map))
+    }
+
+    /// The restrictions of `holder` that `successor` lacks.
+    fn compare(&self, holder: &Holder, successor: &Holder) -> Vec<Ended> {
+        let present = self.before.rules(holder).filter(|_| {
+            holder
+                .target()
+                .zip(holder.host())
+                .is_none_or(|(target, host)| self.before.map.admits(target, host))
+        });
+        let is_return = present.is_none() || holder.target() != successor.target();
+        let mut old = present.unwrap_or_else(|| {
+            let mut old = self.remembered.rules(holder).cloned().unwrap_or_default();
+            // Removing a host removes its keys. If they are still stored, the entry was lost instead.
+            if let Holder::Host(target, host) = holder {
+                old.tls |= !tls_keys(self.before, (target, Some(host))).is_empty();
+            }
+            old
+        });
+        if is_return {
+            old = old.lasting();
+            // On an open target, a key for one name keeps nobody out.
+            old.key &= !matches!(successor, Holder::Host(target, host) if self.after.map.host(target, host).is_none());
+        }
+        let Some(new) = self.after.rules(successor).filter(|new| *new != old) else { return Vec::new() };
+        let ends = old.missing_in(&new).filter(|it| is_return || it.denies()).map(|restriction| Ended {
+            is_covered: self.is_covered(&restriction, successor, &new),
+            holder: holder.clone(),
+            successor: successor.clone(),
+            restriction,
+            is_return,
+        });
+        // One key can replace another, and the rule of one target can replace that of another.
+        let is_replaced =
+            |it: &Ended| it.restriction == Restriction::Key || holder.host() != successor.host();
+        ends.filter(|it| !(it.is_covered && is_replaced(it))).collect()
+    }
+
+    /// Whether every request that passes `holder` with its rules `own` is still subject to `restriction`.
+    fn is_covered(&self, restriction: &Restriction, holder: &Holder, own: &Rules) -> bool {
+        let after = self.after;
+        let with =
+            |other: Option<Rules>| other.is_some_and(|other| restriction.is_enforced_by([own, &other]));
+        match holder {
+            Holder::Target(target) => {
+                let hosts = after.map.hosts(target).map(|it| &it.initiator);
+                let mut hosts = hosts.filter(|it| is_real(Some(it))).peekable();
+                own.host_list && hosts.peek().is_some() && hosts.all(|it| with(after.host_rules(target, it)))
+            }
+            Holder::Host(target, _) => with(after.target_rules(target)),
+            Holder::Mapping(.., disk) => with(after.map.lu(&disk.id).map(Rules::of_disk)),
+            Holder::Disk(_) => false,
+        }
+    }
+
+    fn of_disks(&self) -> Vec<Ended> {
+        let changed = self.before.map.lus().filter(|old| {
+            self.after.map.lu(&old.id).is_none_or(|new| Rules::of_disk(new) != Rules::of_disk(old))
+        });
+        let present = changed.map(Disk::of).filter_map(|old| Some((self.disks().find(&old)?, old)));
+        let returning = self.remembered.iter().filter_map(|(holder, _)| match holder {
+            Holder::Disk(old) => {
+                Some((self.disks().find(old).filter(|it| self.before.map.lu(&it.id).is_none())?, old.clone()))
+            }
+            _ => None,
+        });
+        let pairs = present.chain(returning);
+        pairs.flat_map(|(new, old)| self.compare(&Holder::Disk(old), &Holder::Disk(Disk::of(new)))).collect()
+    }
+
+    /// The mappings for exactly `audience` that are new, or have other rules.
+    fn changed_mappings(&self, audience: Audience<'a>) -> Vec<&'a LunMapping> {
+        let all = self.after.mappings.get(&audience).into_iter().flat_map(BTreeMap::values).copied();
+        let rules_before = |lu| self.before.mapping(audience, lu).map(Rules::of_mapping);
+        all.filter(|new| rules_before(new.lu) != Some(Rules::of_mapping(new))).collect()
+    }
+
+    /// Compares the way of `audience` to a disk, through the mapping `new`, with its former way.
+    fn of_mapping(
+        &self,
+        audience @ (target, host): Audience<'a>,
+        is_new: bool,
+        new: &LunMapping,
+    ) -> Vec<Ended> {
+        let successor = || Holder::of_mapping(self.after.map, new);
+        let compare = |old: &Holder| successor().map(|it| self.compare(old, &it)).unwrap_or_default();
+        if let Some(old) = self.before.mapping(audience, new.lu).filter(|_| !is_new) {
+            return Holder::of_mapping(self.before.map, old).iter().flat_map(compare).collect();
+        }
+        let routes = self.routes_of(audience, new.lu);
+        // In the same target, the rules of the target and of the host have been compared already.
+        if let Some((_, old)) = routes.iter().find(|(through, _)| *through == target) {
+            return compare(old);
+        }
+        let through = |(other, old): (&Iqn, &Holder)| {
+            // For an unlisted host, the comparison of the mappings for all hosts has covered the target's rules.
+            let is_listed = host.is_none_or(|host| self.after.map.host(target, host).is_some());
+            let owners = BTreeSet::from([host, host.filter(|_| !is_listed && old.host().is_none())]);
+            let logins = owners
+                .into_iter()
+                .flat_map(|it| self.compare(&login_holder((other, it)), &login_holder(audience)));
+            // Limits do not extend to a second way to the disk.
+            let stays = self.after.admits((other, host)) && self.after.rules(old).is_some();
+            Vec::from_iter(logins.chain(compare(old)).filter(|it| it.restriction.denies() || !stays))
+        };
+        let widened = |ends: &Vec<Ended>| ends.iter().filter(|it| !it.is_covered).count();
+        routes.into_iter().map(through).min_by_key(widened).unwrap_or_default()
+    }
+
+    /// The mappings through which the host has `lu`, or else had it last, each after its target.
+    fn routes_of(&self, (target, host): Audience<'a>, lu: LuId) -> Vec<(&Iqn, &Holder)> {
+        let routes = self.routes.get_or_init(|| self.index_routes());
+        let of =
+            |host| routes.get(&(lu, host)).into_iter().flatten().filter_map(|it| Some((it.target()?, it)));
+        let applies = |(through, shared): &(&Iqn, &Holder)| {
+            self.before.admits((through, host))
+                || self.remembered.rules(&login_holder((through, host))).is_some()
+                || self.after.map.target(through).is_none()
+                || (*through == target && self.before.rules(shared).is_none())
+        };
+        let own = || of(host).filter(|_| host.is_some());
+        let shared = of(None).filter(applies).filter(|(through, _)| own().all(|(it, _)| it != *through));
+        let mut all = Vec::from_iter(own().chain(shared));
+        // Access that was revoked earlier does not excuse the end of a later restriction.
+        let recency = |it: &Holder| match self.before.rules(it) {
+            Some(_) => Some(u64::MAX),
+            None => self.remembered.version_of(it),
+        };
+        let latest = all.iter().filter_map(|(_, it)| recency(it)).max();
+        all.retain(|(through, it)| recency(it) == latest || (*through == target && it.host().is_some()));
+        all
+    }
+
+    fn index_routes(&self) -> Routes<'a> {
+        let (before, mut routes) = (self.before, Routes::new());
+        let mut add = |host, holder: Holder| {
+            if let Some(lu) = holder.disk().and_then(|it| self.disks().find(it)) {
+                routes.entry((lu.id, host)).or_default().push(holder);
+            }
+        };
+        for mapping in before.all_mappings() {
+            Holder::of_mapping(before.map, mapping).into_iter().for_each(|it| add(mapping.host.as_ref(), it));
+        }
+        for (holder, _) in self.remembered.iter().filter(|(it, _)| matches!(it, Holder::Mapping(..))) {
+            add(holder.host(), holder.clone());
+        }
+        routes
+    }
+}
+
+impl fmt::Display for Ended {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match (&self.restriction, &self.holder) {
+            (Restriction::HostList, holder) => write!(f, "the restriction of {holder} to its listed hosts")?,
+            (Restriction::ReadOnly, holder @ Holder::Mapping(..)) => {
+                write!(f, "the read-only mapping of {holder}")?
+            }
+            (restriction, holder) => write!(f, "the {restriction} of {holder}")?,
+        }
+        match self.is_return {
+            true if self.holder.target() != self.successor.target() => write!(f, " (for {})", self.successor),
+            true => f.write_str(" (from before its removal)"),
+            false => Ok(()),
+        }
+    }
+}
+
+impl fmt::Display for Widening {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (target, host, rest) = match self {
+            Self::Ends(ended) => return write!(f, "ends {ended}"),
+            Self::Admits(target, host, disks) if disks.is_empty() => (target, host, String::new()),
+            Self::Admits(target, host, disks) => {
+                (target, host, format!(" to {}", Vec::from_iter(disks.iter().map(|it| &*it.name)).join(", ")))
+            }
+            Self::Key(target, host) => (target, host, " with a key that is not valid for it now".to_owned()),
+        };
+        let host = host.as_ref().map_or_else(|| "any host".to_owned(), |host| format!("host '{host}'"));
+        write!(f, "admits {host} of target '{target}'{rest}")
+    }
+}

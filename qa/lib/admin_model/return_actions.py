@@ -1,0 +1,95 @@
+"""Removes, renames and adds in separate commands, as Cinder and the Ceph Dashboard do. No host may gain access on the way."""
+
+import json
+
+import qa
+from admin_model.action import action
+from admin_model.choice import Choices
+from admin_model.initiator import DATA_PROTECT, Initiator, IoError
+from admin_model.verify import SETTLE_S
+from admin_model.world import REALLY, World
+
+# No host logs in from this address.
+ELSEWHERE = "127.9.9.9"
+# The access that each host must have, by the end of its name.
+EXPECTED = {"free": "write", "reader": "read", "member": "read", "remote": "none", "keyed": "none"}
+HOSTS = {role: f"{qa.IQN}:returning-{role}" for role in EXPECTED}
+
+
+def _access(world: World, target: str, host: str) -> str:
+    """Tries to log in without a secret, to read and to write."""
+    initiator = Initiator(world.site.portals, target, host)
+    try:
+        if not initiator.may_log_in(None) or not (luns := initiator.scan()):
+            return "none"
+        initiator.write(min(luns), 512, 0, initiator.read(min(luns), 512, 0, 512))
+        return "write"
+    except IoError as error:
+        return "read" if error.key == DATA_PROTECT else str(error)
+    finally:
+        initiator.log_out()
+
+
+def _check(world: World, target: str) -> None:
+    def await_access(host: str, expected: str) -> None:
+        qa.await_true(f"{host} has the access '{expected}'", lambda: _access(world, target, host) == expected, SETTLE_S, pause=0.5)
+
+    # The unrestricted host shows that the daemons have the target.
+    for role, host in HOSTS.items():
+        await_access(host, EXPECTED[role])
+
+
+def _add(world: World, target: str, disk: str, *fields: str) -> None:
+    world.must("PUT target", target)
+    world.must("PUT disk", disk, "mode=create", *fields)
+    world.must("PUT targetlun", target, f"disk={disk}")
+    for role, host in reversed(HOSTS.items()):
+        world.must("PUT client", target, host)
+        if role == "member":
+            world.must("PUT hostgroup", target, "group", f"members={host}", f"disks={disk}")
+        else:
+            world.must("PUT clientlun", target, host, f"disk={disk}")
+
+
+def _apply_is_refused(world: World, target: str, disk: str) -> None:
+    path, hosts = world.site.folder / "returning.json", [{"name": host, "luns": [disk]} for host in HOSTS.values()]
+    path.write_text(json.dumps({"disks": [disk], "targets": [{"name": target, "hosts": hosts}]}))
+    result = world.run("lus apply", "-i", path)
+    named = {role for role, host in HOSTS.items() if host in result.output}
+    qa.require(not result.ok and named == EXPECTED.keys() - {"free"}, f"apply must name exactly the restricted hosts: {result.output}")
+
+
+@action("access", 1)
+def remove_rename_and_add(world: World, choices: Choices) -> None:
+    """The target and its disk exist only during this step, so the model need not know them."""
+    old, disk = f"{world.other_target}-old{world.step}", world.new_name(choices, world.site.pools[0])
+    new = f"{world.other_target}-new{world.step}" if choices.chance("rename the target", 0.7) else old
+    world.keeps_restrictions = True
+    try:
+        _add(world, old, disk, "size=4M")
+        world.must("lus lun map", old, disk, "--host", HOSTS["reader"], "--read-only", "--replace")
+        world.must("lus lun map", old, disk, "--group", "group", "--read-only", "--replace")
+        world.must("lus host allow", old, HOSTS["remote"], ELSEWHERE)
+        world.must("lus host auth set", old, HOSTS["keyed"])
+        _check(world, old)
+        for role, host in HOSTS.items():
+            if role != "member" and choices.chance(f"unmap {role}", 0.5):
+                world.must("DELETE clientlun", old, host, f"disk={disk}")
+            if choices.chance(f"remove {role}", 0.5):
+                world.must("lus host rm", old, host, REALLY)
+        world.must("lus target rm", old, REALLY)
+        if choices.chance("remove the disk", 0.5):
+            world.must("DELETE disk", disk, "preserve_image=true")
+        else:
+            world.must("lus lu rename", disk, disk + "r")
+            disk += "r"
+        _apply_is_refused(world, new, disk)
+        _add(world, new, disk)
+        _check(world, new)
+        world.site.checked["returning hosts"] += len(HOSTS)
+    finally:
+        world.keeps_restrictions = False
+        for target in sorted({old, new}):
+            world.run("lus target rm", target, REALLY, "--if-exists")
+            world.run("lus restriction rm", "--target", target, "--if-exists")
+        world.run("lus lu rm", disk, REALLY, "--if-exists")

@@ -1,0 +1,78 @@
+"""Restrictions that were set with `lus` outlive the edits of the Ceph Dashboard and the detaches of Cinder. Part of qa/checks/api."""
+
+import clusters
+import qa
+from admin_model.initiator import DATA_PROTECT, Initiator, IoError
+from qemu_host import Host
+from rest_api import cinder_driver, rest
+from rest_api.dashboard import Dashboard
+
+OLD, NEW = f"{qa.IQN}:restricted", f"{qa.IQN}:renamed"
+READER, WRITER = f"{qa.IQN}:reader", f"{qa.IQN}:writer"
+DISK = "rbd/restricted"
+# No host logs in from this address.
+ELSEWHERE = "127.9.9.9"
+REALLY = "--yes-i-really-mean-it"
+
+
+def _await_logouts(api: rest.Api, target: str) -> None:
+    qa.await_true("the hosts are logged out", lambda: api.ask("GET", f"/targetinfo/{target}")[1]["num_sessions"] == 0, 60, pause=0.3)
+
+
+def _only_the_writer_writes(cluster: clusters.Cluster, target: str, lun: int) -> None:
+    Host(cluster, WRITER).uses(target, lun)
+    reader = Initiator(cluster.portals, target, READER)
+    try:
+        reader.write(lun, 512, 0, reader.read(lun, 512, 0, 512))
+    except IoError as error:
+        qa.require(error.key == DATA_PROTECT, str(error))
+    else:
+        raise qa.Failed(f"the read-only host writes to LUN {lun} of {target}")
+    finally:
+        reader.log_out()
+
+
+def check_dashboard(cluster: clusters.Cluster, api: rest.Api, board: Dashboard) -> None:
+    def edit(name: str, lun: int) -> None:
+        _await_logouts(api, OLD)
+        shown = board.ask("GET", f"api/iscsi/target/{OLD}")
+        form = {key: shown[key] for key in ("target_controls", "acl_enabled", "auth", "portals", "disks", "clients", "groups")}
+        form["disks"][0]["lun"] = lun
+        board.ask("PUT", f"api/iscsi/target/{OLD}", {"new_target_iqn": name, **form})
+        # Both edits have one task name, so the Dashboard may report the end of the earlier one.
+        qa.await_true("the edit has ended", lambda: not board.ask("GET", "api/task")["executing_tasks"], 120, pause=0.3)
+
+    cluster.lus("target", "create", OLD)
+    cluster.lus("lu", "create", DISK, "16M")
+    for host, options in ((READER, ["--read-only"]), (WRITER, [])):
+        cluster.lus("host", "add", OLD, host)
+        cluster.lus("lun", "map", OLD, DISK, "--lun", "1", "--host", host, *options)
+    edit(OLD, 2)
+    _only_the_writer_writes(cluster, OLD, 2)
+    cluster.lus("target", "allow", OLD, ELSEWHERE)
+    edit(NEW, 2)
+    Host(cluster, WRITER).has_not(NEW, 2)
+    cluster.lus("target", "allow", NEW, "--off")
+    _only_the_writer_writes(cluster, NEW, 2)
+    cluster.lus("target", "rm", NEW, REALLY)
+    cluster.lus("lu", "rm", DISK, REALLY)
+    qa.say("the Dashboard changes a LUN and renames a target, and the restrictions stay")
+
+
+def check_cinder(cluster: clusters.Cluster, api: rest.Api) -> None:
+    """The volume's image must exist."""
+    driver, target, node = cinder_driver.Driver(cluster, api), cinder_driver.TARGET, cinder_driver.HOSTS[0]
+    cluster.lus("target", "create", target)
+    driver("initialize_connection", node)
+    cluster.lus("host", "allow", target, node, ELSEWHERE)
+    driver("terminate_connection", node)
+    qa.require(not cluster.lus_json("host", "ls", target), "Cinder has not removed the node")
+    given = driver("initialize_connection", node)["data"]
+    host = Host(cluster, node, given["auth_username"], given["auth_password"])
+    host.has_not(target, given["target_lun"])
+    cluster.lus("host", "allow", target, node, "--off")
+    host.uses(target, given["target_lun"])
+    _await_logouts(api, target)
+    driver("terminate_connection", node)
+    cluster.lus("target", "rm", target)
+    qa.say("Cinder's driver: a compute node keeps its address rule after its last detach")

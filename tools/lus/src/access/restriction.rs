@@ -1,0 +1,117 @@
+//! `lus restriction`: the restrictions that are remembered for removed targets, hosts, mappings and disks.
+
+use clap::{ArgGroup, Args, Subcommand};
+use lus_map::access::{Access, Holder, Removal, Rules};
+use lus_map::{Iqn, LuName, LusMap};
+use serde_json::{Value, json};
+
+use crate::cli::error::{Failure, Kind, Result};
+use crate::cli::output::{Reply, count};
+use crate::cli::table::{Align, Column, table};
+use crate::cluster::session::Session;
+
+const EXAMPLES: &str = "\
+Examples:
+    lus restriction ls
+    lus restriction rm --host iqn.1994-05.com.redhat:web1
+
+LUS remembers the restrictions of each target, host, mapping and disk that is removed. When it is added again, the REST API \
+gives them back, and lus apply and lus import need a confirmation to omit them. See doc/security.md.";
+
+const COLUMNS: [Column; 5] = [
+    ("TARGET", Align::Left),
+    ("HOST", Align::Left),
+    ("LU", Align::Left),
+    ("REMOVED", Align::Left),
+    ("RESTRICTIONS", Align::Left),
+];
+
+/// Subcommands of `lus restriction`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum RestrictionCommand {
+    /// List the restrictions that are remembered for removed targets, hosts, mappings and disks
+    #[command(after_long_help = EXAMPLES)]
+    Ls(Filter),
+    /// Forget remembered restrictions; those in effect stay
+    #[command(after_long_help = EXAMPLES)]
+    #[command(group(ArgGroup::new("which").args(["target", "host", "lu", "all"]).required(true).multiple(true)))]
+    Rm {
+        #[command(flatten)]
+        filter: Filter,
+        /// Forget all entries
+        #[arg(long, conflicts_with_all = ["target", "host", "lu"])]
+        all: bool,
+    },
+}
+
+/// Selects the entries that match all given options.
+#[derive(Debug, Args)]
+pub(crate) struct Filter {
+    /// Only the entries of this target
+    #[arg(long, value_name = "IQN")]
+    target: Option<Iqn>,
+    /// Only the entries of this host
+    #[arg(long, value_name = "INITIATOR_IQN")]
+    host: Option<Iqn>,
+    /// Only the entries of this logical unit, by its name at the removal
+    #[arg(long, value_name = "LU")]
+    lu: Option<LuName>,
+}
+
+impl Filter {
+    fn matches(&self, holder: &Holder) -> bool {
+        self.target.as_ref().is_none_or(|it| holder.target() == Some(it))
+            && self.host.as_ref().is_none_or(|it| holder.host() == Some(it))
+            && self.lu.as_ref().is_none_or(|it| holder.disk().is_some_and(|disk| disk.name == it.to_string()))
+    }
+}
+
+impl RestrictionCommand {
+    /// Runs the subcommand.
+    pub(crate) async fn run(&self, session: &Session) -> Result<Reply> {
+        let remembered = session.remembered().await?;
+        match self {
+            Self::Ls(filter) => {
+                // The entries outlast a lost map.
+                let map = session.map_if_any().await.ok().flatten();
+                Ok(list(map.as_deref(), remembered.iter().filter(|(it, _)| filter.matches(it)).collect()))
+            }
+            Self::Rm { filter, .. } => match remembered.iter().filter(|(it, _)| filter.matches(it)).count() {
+                0 => Err(Failure::not_found("no such restriction is remembered").with_kind(Kind::Absent)),
+                found => {
+                    session.store().edit_remembered(|all| all.retain(|it, _| !filter.matches(it))).await?;
+                    Ok(Reply::done(format!("forgot the restrictions of {}", count(found, "removal"))))
+                }
+            },
+        }
+    }
+}
+
+fn list(map: Option<&LusMap>, mut entries: Vec<(&Holder, &Removal)>) -> Reply {
+    // An interrupted command can leave an entry for something that exists.
+    if let Some(map) = map {
+        let access = Access::new(map, None);
+        let is_admitted =
+            |it: &Holder| it.target().zip(it.host()).is_none_or(|(target, host)| map.admits(target, host));
+        entries.retain(|(it, _)| access.rules(it).is_none() || !is_admitted(it));
+    }
+    let rows = entries.iter().map(|(holder, removal)| {
+        let names = [
+            holder.target().map(Iqn::as_str),
+            holder.host().map(Iqn::as_str),
+            holder.disk().map(|it| &*it.name),
+        ];
+        let rules = Vec::from_iter(removal.rules.restrictions().map(|it| it.to_string())).join(", ");
+        let rules = if rules.is_empty() { "those of its host and target".to_owned() } else { rules };
+        names.iter().map(|it| it.unwrap_or("-").to_owned()).chain([removal.when.to_string(), rules]).collect()
+    });
+    Reply::data(table(&COLUMNS, rows), Vec::from_iter(entries.iter().map(|(holder, it)| to_json(holder, it))))
+}
+
+fn to_json(holder: &Holder, removal: &Removal) -> Value {
+    let Rules { host_list: _, sources, portals, tls, key, limits, read_only } = &removal.rules;
+    json!({
+        "target": holder.target(), "host": holder.host(), "lu": holder.disk().map(|it| &it.name), "removed": removal.when,
+        "allow": sources, "portals": portals, "tls": tls, "auth": key, "limits": limits, "read_only": read_only,
+    })
+}

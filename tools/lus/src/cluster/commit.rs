@@ -1,0 +1,221 @@
+//! Commits one change of the map, and keeps track of the restrictions that it removes or ends.
+//!
+//! ```text
+//!   compare the access ─► for the REST API: reinstate, or refuse ─► remember removals ─► commit ─► forget returns
+//! ```
+//!
+//! The remembered restrictions are read after the map, and written before it. A change that commits has therefore seen
+//! those of all earlier changes.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use lus_map::access::{Access, Ended, REMEMBERED_MAX, Remembered, Restriction, ended, reinstate};
+use lus_map::{Change, Chap, Credentials, Increment, Key, LusMap, Origin, Refusal, Secrets};
+use lus_map_store::{Commit, StoreError, Updated};
+use lusd_ceph::Errno;
+
+use super::protection;
+use super::session::Session;
+use crate::access::auth;
+use crate::cli::error::{Failure, Result};
+use crate::cli::output::{count, first_few};
+
+/// Maximum attempts while other writers change the map first. Each lost race means that one of them made progress.
+const ATTEMPTS: u32 = 64;
+/// The backoff grows by this much with each attempt.
+const BACKOFF_STEP: Duration = Duration::from_millis(2);
+
+/// How a session treats a change that ends a restriction.
+#[derive(Clone, Copy)]
+pub(crate) enum OnEnd {
+    /// The message names the restriction.
+    Name,
+    /// A returning host or disk gets it back. The function can refuse the change for the restrictions that still end.
+    Reinstate(fn(&[Ended]) -> Result<()>),
+}
+
+/// Commits the change that `intent` makes of the latest map. Also returns that map.
+///
+/// # Errors
+/// The change is refused, or cannot be stored.
+pub(super) async fn commit(
+    session: &Session,
+    on_end: OnEnd,
+    intent: impl Fn(&LusMap, &Origin) -> std::result::Result<Change, Refusal>,
+) -> Result<(Arc<LusMap>, Updated)> {
+    for attempt in 0..ATTEMPTS {
+        let map = session.store().latest().await?;
+        let updated = match intent(&map, &session.store().origin())? {
+            Change::Already { message } => Some(Updated { map: map.clone(), message, notified: None }),
+            Change::Make { increment, message } => {
+                let attempt = Attempt { session, before: &map, increment, notes: vec![message] };
+                Box::pin(attempt.run(on_end)).await?
+            }
+        };
+        match updated {
+            Some(updated) => return Ok((map, updated)),
+            None => tokio::time::sleep(BACKOFF_STEP * attempt).await,
+        }
+    }
+    Err(StoreError::Contended(ATTEMPTS).into())
+}
+
+struct Attempt<'a> {
+    session: &'a Session,
+    before: &'a LusMap,
+    increment: Increment,
+    notes: Vec<String>,
+}
+
+impl Attempt<'_> {
+    fn after(&self) -> Result<LusMap> {
+        Ok(self.before.apply(&self.increment).map_err(StoreError::from)?)
+    }
+
+    /// Returns `None` if another writer came first.
+    async fn run(mut self, on_end: OnEnd) -> Result<Option<Updated>> {
+        let store = self.session.store();
+        let (secrets, stored) = self.read(on_end).await?;
+        let mut remembered = stored.clone().unwrap_or_default();
+        let (old, mut after) = (Access::new(self.before, secrets.as_ref()), self.after()?);
+        let mut ends = ended(&old, &Access::new(&after, secrets.as_ref()), &remembered);
+        if let (OnEnd::Reinstate(check), false) = (on_end, ends.is_empty()) {
+            ends = self.reinstate(&old, secrets.as_ref(), &remembered, &ends, check).await?;
+            after = self.after()?;
+        }
+        self.notes.extend(protection::warning(&ends, self.before, &after));
+        let new = Access::new(&after, secrets.as_ref());
+        if let Some(stored) = stored {
+            self.notes.extend(eviction_warning(remembered.add_removals(&old, &new, self.session.now())));
+            // Rules from an outdated map must not replace those that a later removal has stored.
+            if remembered != stored {
+                if store.epoch().await? != self.before.epoch() {
+                    return Ok(None);
+                }
+                match store.store_remembered(&mut remembered).await {
+                    Ok(true) => {}
+                    Ok(false) => return Ok(None),
+                    Err(error) => {
+                        self.notes.extend(unstored_warning(&stored, &remembered, on_end, &error)?);
+                        remembered = stored;
+                    }
+                }
+            }
+        }
+        let Commit::Committed(done) = store.commit(self.before, &self.increment).await? else {
+            return Ok(None);
+        };
+        let mut left = remembered.clone();
+        left.drop_returns(&old, &new, remembered.version);
+        if left != remembered
+            && let Err(error) =
+                store.edit_remembered(|it| it.drop_returns(&old, &new, remembered.version)).await
+        {
+            self.notes.push(format!("the remembered restrictions were not updated: {error}"));
+        }
+        Ok(Some(Updated { map: done.map, message: self.notes.join("; "), notified: Some(done.notified) }))
+    }
+
+    /// Reads what the comparison needs besides the map. No damaged object keeps `lus` from revoking access.
+    async fn read(&mut self, on_end: OnEnd) -> Result<(Option<Secrets>, Option<Remembered>)> {
+        let adds_or_removes = self.increment.changes.iter().any(|it| match it.key {
+            Key::Target(_) | Key::Lun(_) => true,
+            Key::Host(_) | Key::Lu(_) => it.old.is_none() || it.new.is_none(),
+            _ => false,
+        });
+        if !adds_or_removes {
+            return Ok((None, None));
+        }
+        let (secrets, remembered) =
+            tokio::join!(self.session.secrets_if_permitted(), self.session.remembered());
+        if matches!(on_end, OnEnd::Reinstate(_)) && adds_entries(self.before, &self.after()?) {
+            return Ok((secrets?, Some(remembered?)));
+        }
+        let failure = remembered.as_ref().err().or(secrets.as_ref().err());
+        self.notes.extend(failure.map(|it| format!("restrictions may not be remembered: {}", it.message)));
+        Ok((secrets.ok().flatten(), remembered.ok()))
+    }
+
+    /// Adds the restrictions among `ends` that can return to the increment, and sets random keys where some are needed.
+    /// Returns the others, which have passed `check`.
+    async fn reinstate(
+        &mut self,
+        old: &Access<'_>,
+        secrets: Option<&Secrets>,
+        remembered: &Remembered,
+        ends: &[Ended],
+        check: fn(&[Ended]) -> Result<()>,
+    ) -> Result<Vec<Ended>> {
+        let kept = reinstate((old, &Access::new(&self.after()?, secrets)), &self.increment, ends)?;
+        if let Change::Make { increment, .. } = kept.change {
+            self.increment = increment;
+        }
+        let mut keys = Vec::new();
+        for subject in kept.keys {
+            let initiator = Credentials::new(auth::default_names(&subject).0, auth::generate_for(&subject)?)?;
+            keys.push((subject, Some(Chap { initiator, target: None, changed: self.session.now() })));
+        }
+        let with_keys = |stored: &Secrets| {
+            let unset = Vec::from_iter(keys.iter().filter(|(it, _)| stored.chap(it).is_none()).cloned());
+            (!unset.is_empty()).then(|| stored.with_changes(&unset)).transpose()
+        };
+        let next = with_keys(secrets.unwrap_or(&Secrets::new(Default::default())))?;
+        let left = ended(old, &Access::new(&self.after()?, next.as_ref().or(secrets)), remembered);
+        check(&left)?;
+        let returned = Vec::from_iter(ends.iter().filter(|it| !left.contains(it)).map(Ended::to_string));
+        self.notes.extend(
+            (!returned.is_empty()).then(|| format!("this keeps {}", first_few(returned.into_iter()))),
+        );
+        if next.is_some() {
+            self.session.change_secrets(with_keys).await?;
+            self.notes.push("the secret is random until you set or remove it".to_owned());
+        }
+        Ok(left)
+    }
+}
+
+/// Says that `evicted` entries with restrictions were forgotten.
+pub(crate) fn eviction_warning(evicted: usize) -> Option<String> {
+    (evicted > 0).then(|| {
+        let removals = count(evicted, "earlier removal");
+        format!(
+            "the restrictions of {removals} are forgotten, because LUS remembers at most {REMEMBERED_MAX}"
+        )
+    })
+}
+
+/// Names the restrictions that could not be stored, as in a full pool. The removal goes on, because it may free space.
+///
+/// # Errors
+/// An API client would lose a restriction that it cannot set again, and would not show the warning.
+fn unstored_warning(
+    stored: &Remembered,
+    wanted: &Remembered,
+    on_end: OnEnd,
+    error: &StoreError,
+) -> Result<Option<String>> {
+    let known = BTreeMap::from_iter(stored.iter());
+    let new = wanted.iter().filter(|(holder, it)| known.get(holder) != Some(it));
+    let lost =
+        Vec::from_iter(new.flat_map(|(holder, it)| it.rules.restrictions().map(move |it| (holder, it))));
+    let names = first_few(lost.iter().map(|(holder, it)| format!("the {it} of {holder}")));
+    let warning = format!("cannot remember {names}: {error}");
+    if matches!(on_end, OnEnd::Reinstate(_)) && lost.iter().any(|(_, it)| *it != Restriction::Key) {
+        return Err(Failure::new(Errno::from_raw(error.errno()), warning + "; make the change with lus"));
+    }
+    Ok((!lost.is_empty()).then_some(warning))
+}
+
+/// Whether anything can return with the change. Only then must the remembered restrictions be readable.
+pub(crate) fn adds_entries(before: &LusMap, after: &LusMap) -> bool {
+    let diff = before.diff(after);
+    diff.targets.added.len() + diff.hosts.added.len() + diff.luns.added.len() + diff.lus.added.len() > 0
+        || diff.targets.changed.iter().any(|(_, old, new)| new.open && !old.open)
+        || diff
+            .luns
+            .changed
+            .iter()
+            .any(|(_, old, new)| new.gone.is_none() && (old.gone.is_some() || old.lu != new.lu))
+}

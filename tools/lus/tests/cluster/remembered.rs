@@ -1,0 +1,185 @@
+//! A restriction outlives the removal of its host, target or disk, and a script confirms one kind of risk.
+
+use std::fs;
+
+use lus_map::access::REMEMBERED_OBJECT;
+use serde_json::{Value, json};
+
+use crate::protections::run;
+use crate::support::{self, CommandOutput, Fixture, rbd};
+use crate::widening::lose_map;
+
+const TARGET: &str = "iqn.2026-11.io.lus:t";
+const RENAMED: &str = "iqn.2026-11.io.lus:renamed";
+const HOST: &str = "iqn.2026-11.io.lus:h";
+
+pub(crate) fn apply(f: &Fixture, spec: &Value, options: &str) -> CommandOutput {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    fs::write(&file, spec.to_string()).unwrap();
+    f.lus(&format!("apply -i {} --prune {options}", file.path().display()))
+}
+
+fn rados(f: &Fixture, verb: &str, more: &[&str]) {
+    support::run(
+        std::process::Command::new("rados").args(["-p", &f.map_pool, verb, REMEMBERED_OBJECT]).args(more),
+    )
+    .data();
+}
+
+#[test]
+fn apply_names_the_restrictions_that_a_returning_host_lacks() {
+    let f = Fixture::new();
+    let site = |target, host: Value| json!({"disks": [{"name": "null:a", "size": "4M"}], "targets": [{"name": target, "hosts": [host]}]});
+    let bare = json!({"name": HOST, "luns": ["null:a"]});
+    let strict = json!({
+        "name": HOST, "allow": ["10.0.0.0/8"], "portals": ["10.0.0.0/8"], "limits": {"iops": 100},
+        "luns": [{"disk": "null:a", "read_only": true}],
+    });
+    let lifted = json!({
+        "name": HOST, "allow": [], "portals": [], "limits": "none", "chap": "none",
+        "luns": [{"disk": "null:a", "read_only": false}],
+    });
+    for (target, host, options) in
+        [(TARGET, &lifted, ""), (RENAMED, &lifted, ""), (RENAMED, &bare, "--confirm wider-access")]
+    {
+        apply(&f, &site(TARGET, strict.clone()), "").data();
+        run(&f, &format!("host auth set {TARGET} {HOST}"));
+        apply(&f, &json!({"version": 1}), "").data();
+        let refused = apply(&f, &site(target, bare.clone()), "--confirm data-loss");
+        for name in
+            ["address rule", "portal restriction", "limits (100 IOPS)", "authentication", "read-only mapping"]
+        {
+            assert!(refused.failure(1).contains(name), "{name}: {refused:?}");
+        }
+        let planned = apply(&f, &site(target, bare.clone()), "--dry-run -f json");
+        assert_eq!(planned.json()["unconfirmed"], json!(["wider-access"]));
+        apply(&f, &site(target, host.clone()), options).data();
+        assert_eq!(f.lus("restriction ls --lu null:a -f json").json(), json!([]));
+        run(&f, "restriction rm --all --if-exists");
+    }
+}
+
+#[test]
+fn import_names_a_remembered_restriction_until_it_is_dropped() {
+    let (f, dir) = (Fixture::new(), tempfile::tempdir().unwrap());
+    let (file, disk) = (dir.path().join("gateway.json"), format!("{}/a", f.map_pool));
+    rbd(&format!("create {disk} --size 4M"));
+    let luns = json!({&disk: {"lun_id": 0}});
+    let entry = json!({"disks": luns, "clients": {HOST: {"luns": luns}}});
+    fs::write(
+        &file,
+        json!({"version": 11, "disks": {&disk: {"wwn": "a"}}, "targets": {TARGET: entry}}).to_string(),
+    )
+    .unwrap();
+    let import = format!("import ceph-iscsi {}", file.display());
+    run(
+        &f,
+        &format!(
+            "{import}; host allow {TARGET} {HOST} 10.0.0.0/8; target rm {TARGET} --yes-i-really-mean-it"
+        ),
+    );
+    assert!(f.lus(&import).failure(1).contains("ends the address rule 10.0.0.0/8"));
+    f.lus("restriction rm").failure(22);
+    f.lus(&format!("restriction rm --target {RENAMED}")).failure(2);
+    run(&f, &format!("restriction rm --host {HOST}; restriction rm --all --if-exists; {import}"));
+}
+
+#[test]
+fn backup_has_the_remembered_restrictions_and_their_damage_stops_no_revocation() {
+    let (f, dir) = (Fixture::new(), tempfile::tempdir().unwrap());
+    let (file, host) = (dir.path().join("map").display().to_string(), format!("{TARGET} {HOST}"));
+    run(
+        &f,
+        &format!(
+            "target create {TARGET}; host add {host}; host allow {host} 10.0.0.0/8; host rm {host}; map backup {file}"
+        ),
+    );
+    lose_map(&f);
+    rados(&f, "rm", &[]);
+    run(&f, &format!("map restore {file}"));
+    assert_eq!(f.lus("restriction ls -f json").json()[0]["allow"], json!(["10.0.0.0/8"]));
+    assert!(run(&f, &format!("host add {host}")).contains("this ends the address rule 10.0.0.0/8"));
+    rados(&f, "put", &[&file]);
+    assert!(run(&f, &format!("host rm {host}")).contains(&format!("rm {REMEMBERED_OBJECT}")));
+    assert!(run(&f, &format!("map backup {file}")).contains("lacks the remembered"));
+    apply(&f, &json!({"version": 1}), "").data();
+    apply(&f, &json!({"targets": [TARGET]}), "").failure(5);
+}
+
+#[test]
+fn restore_stops_at_each_risk_that_is_not_confirmed() {
+    let (f, dir) = (Fixture::new(), tempfile::tempdir().unwrap());
+    let (file, host) = (dir.path().join("map").display().to_string(), format!("{TARGET} {HOST}"));
+    let restore = format!("map restore {file} --confirm replace-map");
+    run(
+        &f,
+        &format!(
+            "target create {TARGET}; host add {host}; host auth set {host}; map backup {file}; {restore}; host rm {host}"
+        ),
+    );
+    for more in ["", ",wider-access", ",withdrawn-keys"] {
+        let refused = f.lus(&format!("{restore}{more}"));
+        assert!(
+            refused.failure(1).ends_with("--confirm replace-map,wider-access,withdrawn-keys"),
+            "{refused:?}"
+        );
+    }
+    run(&f, &format!("{restore},wider-access,withdrawn-keys"));
+}
+
+#[test]
+fn restore_removes_the_keys_that_its_backup_has_withdrawn_unless_they_were_set_again() {
+    let (f, dir) = (Fixture::new(), tempfile::tempdir().unwrap());
+    let [old, new, key] = ["old", "new", "key"].map(|name| dir.path().join(name).display().to_string());
+    fs::write(&key, lus_map::DhchapKey::encode(&[7; 32]).expose()).unwrap();
+    let (set, yes) = (format!("host auth set nqn.s nqn.h -i {key}"), "--yes-i-really-mean-it");
+    let keys = || {
+        ["auth", "tls"]
+            .map(|it| f.lus(&format!("host {it} ls nqn.s -f json")).json().as_array().unwrap().len())
+    };
+    run(
+        &f,
+        &format!(
+            "target create nqn.s; host add nqn.s nqn.h; {set}; host tls set nqn.s nqn.h; map backup {old}"
+        ),
+    );
+    run(
+        &f,
+        &format!(
+            "host auth rm nqn.s nqn.h; host tls rm nqn.s nqn.h; map backup {new}; map restore {old} {yes}"
+        ),
+    );
+    assert_eq!(keys(), [1, 1]);
+    assert!(run(&f, &format!("map restore {new} {yes}")).contains("ends the authentication"));
+    assert_eq!(keys(), [0, 0]);
+    run(&f, &format!("{set}; map restore {new} {yes}"));
+    assert_eq!(keys(), [1, 0]);
+}
+
+#[test]
+fn pruned_disk_returns_with_all_of_its_identifiers() {
+    let f = Fixture::new();
+    let (name, wwn) = (format!("{}/a", f.map_pool), "60014050b7c2a5591f34f0ea6d43d1c5");
+    let uuid = "5e0d9b13-27aa-4c8e-8b1f-70f2d4c6a831";
+    let disk = json!({"name": name, "size": "4M", "wwn": wwn, "serial": "s", "vendor": "v", "product": "p", "uuid": uuid});
+    apply(&f, &json!({"disks": [disk]}), "").data();
+    let export = f.lus("export -f json").json();
+    for wwn in [Some(wwn), None] {
+        apply(&f, &json!({"version": 1}), "").data();
+        apply(&f, &json!({"disks": [{"name": name, "id": export["disks"][0]["id"], "wwn": wwn}]}), "").data();
+        assert_eq!(f.lus("export -f json").json(), export);
+    }
+}
+
+#[test]
+fn access_that_was_revoked_earlier_does_not_hide_a_read_only_mapping() {
+    let (f, other) = (Fixture::new(), "iqn.2026-11.io.lus:other");
+    let site = |targets: Value| json!({"disks": [{"name": "null:a", "size": "4M"}], "targets": targets});
+    let shared = |name| json!({"name": name, "allow": ["10.0.0.0/8"], "hosts": [HOST], "luns": ["null:a"]});
+    let own = |name, lun: Value| json!([{"name": name, "allow": ["10.0.0.0/8"], "hosts": [{"name": HOST, "luns": [lun]}]}]);
+    apply(&f, &site(json!([shared(TARGET), shared(other)])), "").data();
+    for targets in [own(TARGET, json!({"disk": "null:a", "read_only": true})), json!([])] {
+        apply(&f, &site(targets), "").data();
+        assert!(apply(&f, &site(own(RENAMED, json!("null:a"))), "").failure(1).contains("read-only mapping"));
+    }
+}
