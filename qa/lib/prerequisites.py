@@ -36,6 +36,7 @@ EXTRA: dict[str, tuple[Group, ...]] = {
     "from-source": (packages.BUILD,),
     "host-test": (packages.VM,),
     "import-tgt": (packages.VM, _named("tgt", "tgt-rbd")),
+    "interfaces": (packages.VENV,),
     "manual": (packages.VM,),
     "memory": (packages.BUILD, _named("tgt")),
     "native-reads": (_named("prometheus"),),
