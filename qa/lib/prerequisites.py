@@ -46,6 +46,7 @@ EXTRA: dict[str, tuple[Group, ...]] = {
     "operations": (_REST_API,),
     "packages": _SYSTEM,
     "partitions": ({"nftables": "nft"},),
+    "rejecting-firewall": ({"nftables": "nft"},),
     "placement": (packages.BUILD,),
     "portal-networks": ({"nftables": "nft"},),
     "refused-write": (packages.VM,),

@@ -114,6 +114,7 @@ WRITTEN_FOR: tuple[tuple[tuple[str, ...], tuple[str, ...]], ...] = (
     (("lusd/control/src/owner*", "lusd/control/src/rados*", "tools/lus/src/lu/migrate*"), ("qa quarantine",)),
     (("lusd/control/src/rados/pool_usage*", "lusd/control/src/owner/pool_semaphore*", "lusd/control/src/rados/clients*"), ("qa one-pool-hangs",)),
     (("lusd/portal-helper/src/*",), ("suite stale-write",)),
+    (("lusd/peer/src/*", "lus-map/src/liveness/*"), ("qa rejecting-firewall",)),
     (("lusd/block/src/barrier*", "lusd/tasks/src/forward*"), ("suite cluster-hosts",)),
     (("lusd/nvme-tcp/src/access*", "tools/lus/src/access*", "doc/hosts/lus-nvme*", "doc/hosts/*.rules"), ("suite nvme procedures",)),
     (("tools/lus/src/daemons/upgrade*", "tools/lus/src/daemons/daemon/stop*"), ("suite upgrade",)),

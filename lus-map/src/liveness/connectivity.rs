@@ -2,7 +2,7 @@
 //! The module reads no clock; the caller supplies the age of each observation.
 //!
 //! - An instance is *gone* (its process has exited) if it refuses connections from this daemon and from one other, and
-//!   no peer still reaches it.
+//!   no peer still reaches it. If no third daemon is up, the orderly close of a working link replaces the other.
 //! - An instance is *suspect* (possibly dead) if a majority of the daemons that are up get no heartbeats from it, it
 //!   refuses connections while no peer reaches it, or it reports that it cannot reach RADOS. Half of the daemons
 //!   count as a majority if no peer reaches the instance. A suspect is then probed through RADOS.
@@ -59,6 +59,9 @@ pub struct PeerStatus {
     pub since: Duration,
     /// How long the peer has been reporting that it cannot reach RADOS. `None` if it does not report that.
     pub cut: Option<Duration>,
+    /// Whether the peer closed a working link in order, just before its address began to refuse connections. An exit
+    /// does that. A firewall resets the link, or lets it time out.
+    pub has_closed: bool,
 }
 
 /// A peer's report about its own links.
@@ -108,6 +111,29 @@ impl Connectivity {
             reported.contains(&Reach::Refused) && !reported.contains(&Reach::Connected)
         });
         gone.map(|(key, _)| key).collect()
+    }
+
+    /// The only other daemon instance that is up, if it refuses connections. No third daemon can confirm its exit.
+    pub(crate) fn refusing_partner(
+        &self,
+        map: &LusMap,
+        me: &InstanceKey,
+    ) -> Option<(InstanceKey, PeerStatus)> {
+        let is_pair = map.daemons().filter(|daemon| daemon.state.is_up()).count() == 2;
+        self.up(map, me).find(|(_, seen)| is_pair && seen.reach == Reach::Refused)
+    }
+
+    /// This snapshot `age` after it was taken: its failures have lasted that much longer.
+    #[must_use]
+    pub fn aged(&self, age: Duration) -> Self {
+        let mut aged = self.clone();
+        for seen in aged.own.values_mut() {
+            seen.cut = seen.cut.map(|cut| cut + age);
+            if matches!(seen.reach, Reach::Silent | Reach::Refused) {
+                seen.since += age;
+            }
+        }
+        aged
     }
 
     /// The daemon instances that may be dead: a majority of the daemons that are up get no heartbeats from them, they
@@ -185,9 +211,14 @@ mod tests {
     /// has a name, the age of that daemon's report, and the state of its link to `b`.
     fn view_of_a(map: &LusMap, b: Reach, others: &[(&str, Duration, Reach)]) -> Connectivity {
         let mut view_of_a = Connectivity::default();
-        view_of_a.own.insert(start(map, "b"), PeerStatus { reach: b, since: SINCE, cut: None });
+        view_of_a
+            .own
+            .insert(start(map, "b"), PeerStatus { reach: b, since: SINCE, cut: None, has_closed: false });
         for (other, age, reported) in others {
-            view_of_a.own.insert(start(map, other), PeerStatus { reach: Connected, since: SINCE, cut: None });
+            view_of_a.own.insert(
+                start(map, other),
+                PeerStatus { reach: Connected, since: SINCE, cut: None, has_closed: false },
+            );
             let reach = BTreeMap::from([(start(map, "b"), *reported)]);
             view_of_a.reports.insert(start(map, other), PeerReport { age: *age, reach });
         }
@@ -199,7 +230,7 @@ mod tests {
         let map = map_of(&["a", "b"]);
         let heard = |reach, since, cut| {
             let mut view_of_a = view_of_a(&map, reach, &[]);
-            view_of_a.own.insert(start(&map, "b"), PeerStatus { reach, since, cut });
+            view_of_a.own.insert(start(&map, "b"), PeerStatus { reach, since, cut, has_closed: false });
             !view_of_a.heard().is_empty()
         };
         assert!(heard(Connected, FRESH, None));
@@ -262,7 +293,10 @@ mod tests {
         let b = start(&map, "b");
         let mut seen = view_of_a(&map, Connected, &[("c", FRESH, Connected)]);
         assert!(seen.suspects(&map, &start(&map, "a"), true).is_empty());
-        seen.own.insert(b.clone(), PeerStatus { reach: Connected, since: SINCE, cut: Some(FRESH) });
+        seen.own.insert(
+            b.clone(),
+            PeerStatus { reach: Connected, since: SINCE, cut: Some(FRESH), has_closed: false },
+        );
         assert!(seen.suspects(&map, &start(&map, "a"), true).contains(&b));
         assert_eq!(seen.doubted_for(&b), Some(FRESH));
         assert!(seen.gone(&map, &start(&map, "a")).is_empty());
@@ -273,7 +307,8 @@ mod tests {
         let map = map_of(&["a", "b"]);
         let b = start(&map, "b");
         let doubted = |reach, since| {
-            let own = BTreeMap::from([(b.clone(), PeerStatus { reach, since, cut: None })]);
+            let own =
+                BTreeMap::from([(b.clone(), PeerStatus { reach, since, cut: None, has_closed: false })]);
             Connectivity { own, ..Connectivity::default() }.doubted_for(&b)
         };
         assert_eq!(doubted(Unknown, HEARTBEAT_GRACE * 9), None);

@@ -45,11 +45,13 @@ pub struct Rules {
     /// Tolerate one late acknowledgement of a probe (a RADOS notify). A daemon that still acknowledged probes after its
     /// heartbeats stopped must miss probes for the full `HEARTBEAT_GRACE` to be declared dead.
     pub grace: bool,
+    /// One of two daemons is declared dead without a probe only if it has closed a working link in order.
+    pub orderly_close: bool,
 }
 
 impl Rules {
     /// All rules enabled.
-    pub const ALL: Self = Self { majority: true, probe: true, grace: true };
+    pub const ALL: Self = Self { majority: true, probe: true, grace: true, orderly_close: true };
 }
 
 /// How one daemon instance responded to recent liveness probes. Probes are identified by their start time.
@@ -162,7 +164,11 @@ impl HeartbeatDetector {
         }
         let verdict =
             |key: InstanceKey, reason: String| Verdict { daemon: key.id, up_from: key.up_from, reason };
-        let gone = sight.gone(map, &self.me);
+        let mut gone = sight.gone(map, &self.me);
+        let partner = sight.refusing_partner(map, &self.me);
+        gone.extend(
+            partner.filter(|(_, seen)| seen.has_closed || !self.rules.orderly_close).map(|(key, _)| key),
+        );
         let suspects = sight.suspects(map, &self.me, self.rules.majority);
         let silent = suspects.into_iter().filter(|key| !gone.contains(key)).filter_map(|key| {
             let (seen, since) = (sight.own.get(&key)?, sight.suspect_for(&key)?);
@@ -244,11 +250,12 @@ mod tests {
     fn view_of_a(map: &LusMap, b: Reach, c: Reach) -> Connectivity {
         let mut view_of_a = Connectivity::default();
         let since = Duration::from_secs(1);
-        view_of_a.own.insert(start(map, "b"), PeerStatus { reach: b, since, cut: None });
+        view_of_a.own.insert(start(map, "b"), PeerStatus { reach: b, since, cut: None, has_closed: false });
         if map.daemons().count() > 2 {
-            view_of_a
-                .own
-                .insert(start(map, "c"), PeerStatus { reach: Reach::Connected, since: MOMENT, cut: None });
+            view_of_a.own.insert(
+                start(map, "c"),
+                PeerStatus { reach: Reach::Connected, since: MOMENT, cut: None, has_closed: false },
+            );
             let reach = [(start(map, "b"), c)].into();
             view_of_a.reports.insert(start(map, "c"), PeerReport { age: MOMENT, reach });
         }
@@ -289,6 +296,31 @@ mod tests {
     }
 
     #[test]
+    fn orderly_close_replaces_the_probe_only_if_no_third_daemon_is_up() {
+        let dead = |map: &LusMap, reach, has_closed| {
+            let mut seen = view_of_a(map, reach, Reach::Broken);
+            seen.own.get_mut(&start(map, "b")).unwrap().has_closed = has_closed;
+            HeartbeatDetector::new(start(map, "a")).verdicts(NOW, map, &seen).len()
+        };
+        let (two, three) = (map_of(&["a", "b"]), led_by(&map_of(&["a", "b", "c"]), "a"));
+        assert_eq!(dead(&two, Reach::Refused, true), 1);
+        assert_eq!(dead(&two, Reach::Refused, false), 0);
+        assert_eq!(dead(&two, Reach::Broken, true), 0);
+        assert_eq!(dead(&three, Reach::Refused, true), 0);
+        assert_eq!(dead(&without(&three, "c"), Reach::Refused, true), 1);
+    }
+
+    #[test]
+    fn verdict_lasts_between_two_snapshots_of_the_links() {
+        let map = map_of(&["a", "b"]);
+        let detector = detector_after_probe(&map, Ok(&probe_result(&map, &["a"])), PROBE_TIMEOUT);
+        let seen = view_of_a(&map, Reach::Refused, Reach::Unknown);
+        for age in [Duration::ZERO, MOMENT, HEARTBEAT_INTERVAL] {
+            assert_eq!(detector.verdicts(NOW + PROBE_TIMEOUT + age, &map, &seen.aged(age)).len(), 1);
+        }
+    }
+
+    #[test]
     fn silent_peer_is_declared_down_only_if_it_also_misses_the_rados_probe() {
         let map = map_of(&["a", "b", "c"]);
         let silent = view_of_a(&map, Reach::Silent, Reach::Silent);
@@ -309,7 +341,10 @@ mod tests {
         cut.own.get_mut(&start(&map, "b")).unwrap().cut = Some(PROBE_TIMEOUT * 2);
         assert_eq!(dead(&absent, then, &cut), 1, "b reports losing RADOS");
         let mut late = silent.clone();
-        late.own.insert(start(&map, "b"), PeerStatus { reach: Reach::Refused, since: MOMENT, cut: None });
+        late.own.insert(
+            start(&map, "b"),
+            PeerStatus { reach: Reach::Refused, since: MOMENT, cut: None, has_closed: false },
+        );
         late.reports.clear();
         assert_eq!(dead(&absent, then, &late), 0, "b was reachable after the probe started");
         let old = NotifyProbe { unidentified: 1, ..probe_result(&map, &["a", "c"]) };

@@ -79,7 +79,7 @@ fn verdict(map: &LusMap, faults: Faults, phase: Duration) -> Option<Duration> {
                 Some(since) => (Reach::Silent, since),
                 None => (Reach::Connected, quiet),
             };
-            view.own.insert(b.clone(), PeerStatus { reach, since, cut: None });
+            view.own.insert(b.clone(), PeerStatus { reach, since, cut: None, has_closed: false });
         }
         if let Some(PendingProbe { sent_at, reply_delay }) = probe {
             let (took, answers) = (now - sent_at, runs && now - sent_at >= reply_delay);

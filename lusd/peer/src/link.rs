@@ -27,6 +27,7 @@ use crate::evidence::Report;
 use crate::faults::Event;
 use crate::handshake::{HandshakeError, Purpose, WireInstance};
 use crate::stream::{HEAD_BYTES, PeerStream};
+use crate::table::QUIET_MAX;
 use crate::{ConnectError, Shared};
 
 /// Maximum heartbeat size, enough for 256 daemons with long names.
@@ -34,9 +35,6 @@ const BEAT_BYTES_MAX: usize = 128 * 1024;
 /// Upper limit for heartbeat padding: no network uses packets larger than jumbo frames.
 const PACKET_BYTES_MAX: usize = 9216;
 const LENGTH_BYTES: usize = 4;
-/// A connection that receives nothing for this long is closed and reopened, because a different machine may have the
-/// address by now.
-const QUIET_MAX: Duration = Duration::from_secs(1);
 /// Initial reconnect delay. The delay doubles after each failure, up to [`HEARTBEAT_INTERVAL`].
 const BACKOFF_MIN: Duration = Duration::from_millis(5);
 
@@ -125,7 +123,11 @@ pub(super) async fn exchange_heartbeats(shared: &Shared, stream: PeerStream, rea
         ended = receive_heartbeats(shared, &peer, reader) => ended,
         ended = send_heartbeats(shared, &peer, shared.beats.subscribe(), writer, packet) => ended,
     };
-    ended.err().unwrap_or_else(|| io::ErrorKind::UnexpectedEof.into())
+    let error = ended.err().unwrap_or_else(|| io::ErrorKind::UnexpectedEof.into());
+    if error.kind() == io::ErrorKind::UnexpectedEof {
+        shared.table().closed_by_peer(&peer);
+    }
+    error
 }
 
 async fn send_heartbeats(

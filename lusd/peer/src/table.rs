@@ -11,6 +11,9 @@ use lus_map::liveness::connectivity::{Connectivity, PeerReport, PeerStatus, Reac
 use lus_map::liveness::limits::{HEARTBEAT_GRACE, HEARTBEAT_INTERVAL};
 use lus_map::{InstanceKey, LusMap};
 
+/// A connection that receives nothing for this long is closed and reopened, because a different machine may have the
+/// address by now.
+pub const QUIET_MAX: Duration = Duration::from_secs(1);
 /// If a periodic poll of the links is overdue by more than this, this daemon itself was stalled, and cannot tell which
 /// peers were unresponsive in the meantime.
 const LATE_MAX: Duration = Duration::from_millis(500);
@@ -69,6 +72,8 @@ struct Link {
     open: usize,
     /// The time since which the peer's address has been refusing connections, with no connection open.
     refused: Option<Duration>,
+    /// Set once the peer has closed a connection in order: the latest local time that it had echoed by then.
+    echo_at_close: Option<Duration>,
     heard: Option<Duration>,
     reported: Option<(Duration, BTreeMap<InstanceKey, Reach>)>,
     /// The time since which the peer has been reporting that it is cut off from RADOS.
@@ -80,7 +85,10 @@ impl Link {
         let (reach, since) = self.reach(now, awake);
         // The peer's report that it is cut off from RADOS is valid only while its heartbeats are arriving.
         let cut = self.cut.filter(|_| reach == Reach::Connected).map(|cut| now.saturating_sub(cut));
-        PeerStatus { reach, since, cut }
+        // A running peer also closes a connection in order, but only `QUIET_MAX` after it last heard this daemon.
+        let has_closed = (self.echo_at_close.zip(self.refused))
+            .is_some_and(|(echo, refused)| refused < echo + QUIET_MAX - QUIET_MAX / DRIFT_PART);
+        PeerStatus { reach, since, cut, has_closed }
     }
 
     fn reach(&self, now: Duration, awake: Duration) -> (Reach, Duration) {
@@ -147,7 +155,14 @@ impl Table {
         let link = self.link(key);
         link.open += 1;
         link.reached |= reached;
-        link.refused = None;
+        (link.refused, link.echo_at_close) = (None, None);
+    }
+
+    /// Records that `key` has closed a connection in order, as opposed to a reset or a timeout. Call this before
+    /// [`Table::closed`].
+    pub fn closed_by_peer(&mut self, key: &InstanceKey) {
+        let link = self.link(key);
+        link.echo_at_close = link.reading.map(|reading| reading.echo);
     }
 
     /// Records that a connection with `key` has closed.
@@ -307,6 +322,26 @@ mod tests {
         let missed = table.compare(&key, now, clock, Some(echo));
         table.record_heartbeat(&key, now, clock, BTreeMap::new(), false);
         missed.is_some()
+    }
+
+    #[test]
+    fn close_shows_an_exit_only_if_the_refusal_precedes_the_peers_own_timeout() {
+        for (case, is_orderly, echo, refused, expected) in [
+            ("an exit", true, 4750, 5250, true),
+            ("a reset", false, 4750, 5250, false),
+            ("the peer no longer heard this daemon", true, 4000, 5001, false),
+            ("a refusal long after the close", true, 4750, 9000, false),
+        ] {
+            let (mut table, now) = (Table::default(), Duration::from_millis(refused));
+            table.opened(&key(), true);
+            beat(&mut table, "b", 5000, 70_000, echo);
+            if is_orderly {
+                table.closed_by_peer(&key());
+            }
+            table.closed(&key());
+            table.refused(&key(), now);
+            assert_eq!(table.poll(now).own[&key()].has_closed, expected, "{case}");
+        }
     }
 
     #[test]

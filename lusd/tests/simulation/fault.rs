@@ -264,6 +264,15 @@ fn partition_one_way(world: &Arc<World>, node: &Node, others: usize, time: Durat
     cut_links(world, directions, cut, time);
 }
 
+/// Rejects the packets from one of the first two daemons to the other for `time`.
+pub(crate) fn reject(world: &Arc<World>, time: Duration) {
+    let from = world.sim.index(2);
+    world.sim.note(|| format!("the packets from node {from} are rejected for {time:?}"));
+    for cut in [Cut::Packets, Cut::Rejects] {
+        cut_links(world, vec![(from, 1 - from)], cut, time);
+    }
+}
+
 fn cut_links(world: &Arc<World>, directions: Vec<Direction>, cut: Cut, time: Duration) {
     directions.iter().for_each(|direction| world.network.add_cut(*direction, cut));
     let world = world.clone();

@@ -16,7 +16,7 @@ use lus_map::liveness::limits::{HEARTBEAT_INTERVAL, WATCH_TIMEOUT};
 use lus_map::{Epoch, InstanceKey};
 use lusd_control::links::PeerLinks;
 use lusd_peer::LinkSnapshot;
-use lusd_peer::table::Table;
+use lusd_peer::table::{QUIET_MAX, Table};
 use lusd_raft::Elector;
 use lusd_tasks::forward::Connecting;
 use tokio::sync::watch;
@@ -26,8 +26,6 @@ use crate::daemon::Daemon;
 use crate::sim::{Case, lock};
 use crate::world::World;
 
-/// A connection that receives nothing for this long is closed.
-const QUIET_MAX: Duration = Duration::from_secs(1);
 /// How long a TCP connection still delivers data after the reverse direction, with its acknowledgements, is cut.
 const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(1);
 
@@ -37,6 +35,8 @@ pub(crate) enum Cut {
     Packets,
     /// Only new connections are blocked, as by a firewall. Established ones keep working.
     Connections,
+    /// Together with `Packets`: the firewall answers new connections with a refusal.
+    Rejects,
 }
 
 /// The indexes of the source and destination machines.
@@ -79,6 +79,10 @@ impl Network {
         let blocking =
             [((from, to), Cut::Connections), ((from, to), Cut::Packets), ((to, from), Cut::Packets)];
         !blocking.iter().any(|cut| cuts.contains_key(cut))
+    }
+
+    fn rejects(&self, from: usize, to: usize) -> bool {
+        lock(&self.cuts).contains_key(&((from, to), Cut::Rejects))
     }
 
     /// Returns true if an established connection delivers data in this direction.
@@ -163,6 +167,7 @@ pub(crate) async fn run(world: Arc<World>, me: Arc<Daemon>) {
             let is_connected = reached || link.open || network.connects(there, here);
             if other.process.is_dead() && reached {
                 if std::mem::take(&mut link.open) {
+                    table.closed_by_peer(&key);
                     table.closed(&key);
                 }
                 table.refused(&key, now);
@@ -180,6 +185,7 @@ pub(crate) async fn run(world: Arc<World>, me: Arc<Daemon>) {
                     progressing.insert(key.clone());
                 }
                 lock(&me.links.clocks).insert(key.clone(), other.links.now());
+                table.compare(&key, now, now, other.links.clock(&me.me));
                 table.record_heartbeat(
                     &key,
                     now,
@@ -187,6 +193,13 @@ pub(crate) async fn run(world: Arc<World>, me: Arc<Daemon>) {
                     lock(&other.links.reach).clone(),
                     other.links.cut.load(SeqCst),
                 );
+            } else if network.rejects(here, there) {
+                // The peer has heard nothing for `QUIET_MAX`, and closes the link in order.
+                if std::mem::take(&mut link.open) {
+                    table.closed_by_peer(&key);
+                    table.closed(&key);
+                }
+                table.refused(&key, now);
             } else if at - link.heard > QUIET_MAX && std::mem::take(&mut link.open) {
                 table.closed(&key);
             }

@@ -75,6 +75,8 @@ rules! {
     LinkMajority,
     /// A daemon that is cut off from the others is declared down only after missing RADOS probes for a grace period.
     LinkGrace,
+    /// A refused connection proves the exit of one of two daemons only after the orderly close of a working link.
+    LinkOrderlyClose,
 }
 
 /// Returns the rules of the failure detector that polls the map's watchers, with those in `disabled` turned off.
@@ -103,5 +105,6 @@ pub(crate) fn heartbeat_rules(disabled: &[Rule]) -> heartbeats::Rules {
         majority: !disabled.contains(&Rule::LinkMajority),
         probe: !disabled.contains(&Rule::LinkProbe),
         grace: !disabled.contains(&Rule::LinkGrace),
+        orderly_close: !disabled.contains(&Rule::LinkOrderlyClose),
     }
 }

@@ -49,6 +49,8 @@ pub(crate) enum Scenario {
     Partitioned,
     /// A daemon reaches RADOS but none of its peers, and pauses briefly.
     Isolated,
+    /// A firewall rejects the packets from one daemon to another.
+    Rejected,
     /// A daemon is paused for 9 s while the `nofailover` flag is set.
     NoFailover,
     /// Each daemon in turn is paused for the given time, just before it submits a read or write.
@@ -265,6 +267,7 @@ async fn repeat_scenario(world: &Arc<World>, scenario: Scenario) {
                 sleep(Duration::from_secs(5)).await;
                 world.inject(node, ProcessFault::Stop { time: Duration::from_millis(1600) });
             }
+            Scenario::Rejected => fault::reject(world, Duration::from_secs(12)),
             Scenario::NoFailover => {
                 world.administer(|map, origin| flags::set(map, origin, Flag::NoFailover)).await;
                 world.inject(&world.nodes()[0], ProcessFault::Stop { time: Duration::from_secs(9) });

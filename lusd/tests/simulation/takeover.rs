@@ -23,6 +23,17 @@ pub(crate) async fn start(daemons: usize, lus: usize) -> Arc<World> {
 }
 
 #[tokio::test(flavor = "local", start_paused = true)]
+async fn killed_one_of_two_daemons_is_declared_down_sooner_than_a_probe_could_end() {
+    for victim in 0..2 {
+        let world = start(2, 2).await;
+        let daemon = world.nodes()[victim].daemon().expect("a running daemon");
+        world.inject(&daemon.node, ProcessFault::Crash { restart: 600 * SECOND });
+        sleep(SECOND / 2).await;
+        assert!(!daemon.is_up(&world.map()), "{}", daemon.me);
+    }
+}
+
+#[tokio::test(flavor = "local", start_paused = true)]
 async fn failover_serves_lus_with_waiting_io_first_then_those_with_path_checks_then_all_others() {
     const LUS: usize = 60;
     let world = start(2, LUS).await;

@@ -313,6 +313,7 @@ const RULE_TESTS: &[RuleTest] = &[
     tolerable(&[Rule::LinkMajority], Scenario::Partitioned),
     tolerable(&[Rule::LinkMajority, Rule::LinkProbe], Scenario::Partitioned),
     tolerable(&[Rule::LinkGrace], Scenario::Isolated),
+    tolerable(&[Rule::LinkOrderlyClose], Scenario::Rejected),
     // Under `DetectorOwnWatch`, a daemon ignores a list of the map's watchers that lacks its own watch. That hides the
     // effect of disabling some other rules, so their tests disable `DetectorOwnWatch` too.
     tolerable(&[Rule::DetectorOwnWatch, Rule::DetectorFailedPoll], Scenario::Stall),

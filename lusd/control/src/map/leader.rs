@@ -294,14 +294,18 @@ impl Driver {
             .own
             .keys()
             .filter(|key| fresh && links.connectivity.doubted_for(key).is_some());
+        let has_doubts = doubted.clone().next().is_some();
         self.suspects.set(doubted.map(|key| key.id.clone()).collect());
         if fresh && self.roll.is_none() && self.evidence.needs_probe(now, &self.map, &links.connectivity) {
             self.evidence.probe_started(now);
             let store = self.store.clone();
             self.roll = Some(Box::pin(async move { (Instant::now(), store.probe_daemons().await) }));
         }
-        let dead =
-            if fresh { self.evidence.verdicts(now, &self.map, &links.connectivity) } else { Vec::new() };
+        let dead = if has_doubts {
+            self.evidence.verdicts(now, &self.map, &links.connectivity.aged(links.at.elapsed()))
+        } else {
+            Vec::new()
+        };
         let known = std::mem::take(&mut self.dead);
         let since = |verdict: &Verdict| {
             known.iter().find(|(_, other)| other.is_same_instance(verdict)).map(|(since, _)| *since)

@@ -109,7 +109,10 @@ impl Fixture {
             let mut connectivity = Connectivity::default();
             for other in self.nodes.iter().filter(|other| other.key != node.key) {
                 let own = if other.key == *dead { reach } else { Reach::Connected };
-                connectivity.own.insert(other.key.clone(), PeerStatus { reach: own, since, cut: None });
+                connectivity.own.insert(
+                    other.key.clone(),
+                    PeerStatus { reach: own, since, cut: None, has_closed: false },
+                );
                 if other.key != *dead {
                     let reach = [(dead.clone(), reach)].into();
                     connectivity.reports.insert(other.key.clone(), PeerReport { age: Duration::ZERO, reach });
