@@ -7,6 +7,7 @@
 pub mod allow;
 pub mod attach;
 pub mod auth;
+pub mod crash;
 pub mod daemon;
 pub mod disk_group;
 pub mod enable;

@@ -3,6 +3,7 @@
 
 pub(crate) mod apply;
 pub(crate) mod check;
+mod crash;
 pub(crate) mod diff;
 mod disk_group;
 pub(crate) mod dump;
@@ -24,6 +25,7 @@ pub mod snapshot_set;
 pub(crate) mod table;
 pub(crate) mod wire;
 
+use crate::model::crash::CrashState;
 use crate::model::disk_group::DiskGroup;
 use crate::model::flag::Flag;
 use crate::model::portal::{FloatingPortal, PortalKey};
@@ -61,6 +63,7 @@ pub struct LusMap {
     pub(crate) schedules: Table<ScheduleKey, Stored<Schedule>>,
     pub(crate) disk_groups: Table<GroupName, Stored<DiskGroup>>,
     pub(crate) leader: Option<Arc<Stored<Leader>>>,
+    pub(crate) crashes: Option<Arc<Stored<CrashState>>>,
     /// The stored bytes of map entries whose kind only a newer version of LUS knows.
     pub(crate) others: Table<Arc<str>, Vec<u8>>,
 }
@@ -110,6 +113,7 @@ impl LusMap {
             schedules: Table::default(),
             disk_groups: Table::default(),
             leader: None,
+            crashes: None,
             others: Table::default(),
         }
     }
@@ -319,6 +323,7 @@ impl LusMap {
             + self.schedules.len()
             + self.disk_groups.len()
             + usize::from(self.leader.is_some())
+            + usize::from(self.crashes.is_some())
             + self.others.len()
     }
 
@@ -342,6 +347,7 @@ impl LusMap {
             .chain(of(&self.portals, Key::Portal))
             .chain(of(&self.schedules, Key::Schedule))
             .chain(of(&self.disk_groups, Key::DiskGroup))
+            .chain(self.crashes.iter().map(|state| (Key::Suspensions, state.raw())))
             .chain(self.others.iter().map(|(k, raw)| (Key::Other(k.clone()), raw.as_slice())))
     }
 
@@ -360,6 +366,7 @@ impl LusMap {
             Key::Portal(key) => self.portals.get(key).map(|entity| entity.raw()),
             Key::Schedule(key) => self.schedules.get(key).map(|entity| entity.raw()),
             Key::DiskGroup(key) => self.disk_groups.get(key).map(|entity| entity.raw()),
+            Key::Suspensions => self.crashes.as_ref().map(|entity| entity.raw()),
             Key::Other(key) => self.others.get(key).map(|raw| raw.as_slice()),
         }
     }
@@ -380,6 +387,7 @@ impl LusMap {
             Key::Portal(key) => self.portals.get(key).map_or(0, |entity| entity.min_writer),
             Key::Schedule(key) => self.schedules.get(key).map_or(0, |entity| entity.min_writer),
             Key::DiskGroup(key) => self.disk_groups.get(key).map_or(0, |entity| entity.min_writer),
+            Key::Suspensions => self.crashes.as_ref().map_or(0, |entity| entity.min_writer),
             // A key of an unknown kind was written by a newer version of LUS, so only a newer version may change it.
             Key::Other(_) => WRITER + 1,
         };
@@ -401,6 +409,7 @@ impl LusMap {
             Key::Portal(k) => put(&mut self.portals, key, k, raw)?,
             Key::Schedule(k) => put(&mut self.schedules, key, k, raw)?,
             Key::DiskGroup(k) => put(&mut self.disk_groups, key, k, raw)?,
+            Key::Suspensions => self.crashes = raw.map(|raw| stored(key, raw)).transpose()?.map(Arc::new),
             Key::Other(k) => match raw {
                 Some(raw) if raw.len() > ENTITY_BYTES_MAX => {
                     let why = format!("{} bytes exceed the limit of {ENTITY_BYTES_MAX}", raw.len());

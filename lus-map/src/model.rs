@@ -1,6 +1,7 @@
 //! The map's entities as validated values. [`wire`](crate::map::wire) defines their stored form.
 
 mod block_size;
+pub mod crash;
 pub(crate) mod disk_group;
 pub(crate) mod flag;
 pub(crate) mod key;

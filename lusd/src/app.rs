@@ -53,6 +53,7 @@ use self::front_end::IscsiFrontEnd;
 use self::retry::{PersistentFailure, RetryPolicy, StartupBackoff, StartupReporter, step};
 use crate::admin::Admin;
 use crate::config::{Config, Environment, with_port};
+use crate::crash::evidence::{self, Recorder};
 use crate::data_path::DataPath;
 use crate::links;
 use crate::log::Log;
@@ -88,6 +89,7 @@ struct Running {
     secrets: SecretWatch,
     /// Sends heartbeats to peer daemons.
     heart: Option<HeartbeatThread>,
+    recorder: Recorder,
     config: Config,
 }
 
@@ -331,6 +333,7 @@ async fn register(
     if let Some(earlier) = earlier {
         register::check_not_superseded(&map, &config.id, earlier.up_from)?;
     }
+    evidence::commit_saved(&config, &store).await;
     // Bind the portals before testing that the daemon may blocklist clients: every such test creates a new OSD map, and
     // startup may be retried for a long time while a portal address is missing.
     let bound = Bound::with_inherited(&config.portals, listeners)?;
@@ -431,6 +434,8 @@ async fn serve(registered: Registered, again: bool) -> anyhow::Result<Running> {
         peer_listener.map(|listener| listener.start(registration.key.clone(), follower.maps(), &service));
     let (peers, heart) = linked.transpose()?.unzip();
     let (group_tag, up_from) = (registration.group_tag, registration.key.up_from);
+    let fsid = follower.maps().borrow().fsid();
+    let recorder = Recorder::start(&config, &store, fsid, &registration.key)?;
     let setup = Setup {
         identity: identity(&config),
         registration,
@@ -451,6 +456,7 @@ async fn serve(registered: Registered, again: bool) -> anyhow::Result<Running> {
         follower,
         links: peers.clone().map(|peers| Arc::new(peers) as Arc<dyn PeerLinks>),
         service: service.tasks.clone(),
+        crashes: recorder.tracker.clone(),
         on_drain_progress: extend_stop_timeout,
         disabled_rules: DisabledRules::default(),
     };
@@ -465,6 +471,7 @@ async fn serve(registered: Registered, again: bool) -> anyhow::Result<Running> {
         native,
         secrets,
         heart,
+        recorder,
         config,
     };
     running.start_reconnector(&store, again);
@@ -681,7 +688,7 @@ impl Running {
     /// Shuts down cleanly. Any RADOS client that cannot be shut down in time is blocklisted by the daemon's next run.
     async fn drain(self) -> anyhow::Result<()> {
         let stopped = self.plane.stop().await?;
-        drop((self.secrets, self.store));
+        drop((self.secrets, self.store, self.recorder));
         stopped.retire().await;
         // Stop heartbeats only after the clean shutdown is recorded in the LUS map, or the other daemons would conclude
         // that this daemon has died.

@@ -181,6 +181,8 @@ pub struct Config {
     pub drain_timeout: Duration,
     /// Maximum number of LUs per pool that are opened or closed concurrently.
     pub open_parallel: usize,
+    /// Whether the daemon suspends LUs that crash their owners.
+    pub suspends_disks: bool,
     /// Percentage of free pool space at which the hosts of a thin LU are notified. 0 disables the notification.
     pub soft_threshold_percent: u8,
     /// How often pool usage is queried from the monitors.
@@ -225,6 +227,8 @@ pub struct Run {
     pub admin_socket: Option<PathBuf>,
     /// Directory for crash reports.
     pub crash_dir: Option<PathBuf>,
+    /// The file in which a crashing daemon leaves its evidence for the next instance.
+    pub evidence_file: PathBuf,
     /// Run as this user.
     pub setuser: Option<String>,
     /// Run as this group.
@@ -337,6 +341,7 @@ impl Config {
             debug: cli.debug,
             setuser: cli.setuser.clone(),
             setgroup: cli.setgroup.clone(),
+            evidence_file: absolute(PathBuf::from(format!("{run_dir}/{cluster}-{name}.crash"))),
             ..Run::default()
         };
         Self {
@@ -358,6 +363,7 @@ impl Config {
             blocklist_expire: Duration::ZERO,
             drain_timeout: Duration::ZERO,
             open_parallel: 1,
+            suspends_disks: true,
             soft_threshold_percent: 0,
             pool_usage_interval: Duration::ZERO,
             metrics_port: None,
@@ -492,6 +498,7 @@ impl Config {
         self.blocklist_expire = s.time("lus_blocklist_expire");
         self.drain_timeout = s.time("lus_drain_timeout");
         self.open_parallel = s.number("lus_open_parallel");
+        self.suspends_disks = s.is_true("lus_suspend_crashing_disks");
         self.soft_threshold_percent = match s.number("lus_thin_threshold") {
             0 => 0,
             in_use => 100 - in_use as u8,
@@ -634,6 +641,10 @@ impl Settings {
 
     fn value(&self, name: &str) -> &Value {
         &self.values.get(name).expect("every row of the table has a value").0
+    }
+
+    fn is_true(&self, name: &str) -> bool {
+        matches!(self.value(name), Value::Bool(true))
     }
 
     /// Whether an option has its default value, even if it is set explicitly.

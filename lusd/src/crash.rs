@@ -14,7 +14,7 @@
 
 use std::backtrace::Backtrace;
 use std::fs::{self, DirBuilder, File};
-use std::io;
+use std::io::{self, Write};
 use std::os::unix::fs::DirBuilderExt;
 use std::panic::PanicHookInfo;
 use std::path::{Path, PathBuf};
@@ -30,6 +30,7 @@ use serde_json::{Value, json};
 use crate::config::Config;
 use crate::log::Log;
 
+pub(crate) mod evidence;
 mod signal;
 
 /// Maximum number of reports per process, in case it survives panics and keeps producing them.
@@ -51,12 +52,20 @@ pub fn install_handlers(log: Log, reports: Option<Reporter>) {
     }
     let print = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
+        // A `std::bad_alloc` that unwinds into Rust ends in a panic.
+        let lacks_memory = io::Error::last_os_error().kind() == io::ErrorKind::OutOfMemory;
         let _in_time = deadline();
+        // Rust knows no name for the threads of Ceph's libraries.
+        let (when, is_own) = (jiff::Timestamp::now(), std::thread::current().name().is_some());
+        if !lacks_memory {
+            evidence::collect(when, reports.as_ref().map(|reports| reports.uuid), is_own);
+        }
         log.flush_pending();
         print(panic);
         if let Some(reports) = &reports {
-            reports.report(panic);
+            reports.report(panic, when);
         }
+        evidence::await_commit();
         // The release profile aborts here anyway. The dev profile would unwind, leaving the daemon running without one
         // of its threads.
         std::process::abort();
@@ -79,6 +88,7 @@ fn deadline() -> SyncSender<()> {
 
 /// The message, source location and thread of a crash.
 struct CrashInfo<'a> {
+    when: jiff::Timestamp,
     text: String,
     at: (&'a str, u32),
     thread: &'a str,
@@ -90,6 +100,8 @@ pub struct Reporter {
     folder: PathBuf,
     entity: String,
     hostname: String,
+    /// The second part of each report's ID. It is chosen in advance, because the map names the report too.
+    uuid: uuid::Uuid,
     reports: AtomicUsize,
 }
 
@@ -98,38 +110,41 @@ impl Reporter {
     pub fn new(config: &Config) -> Option<Self> {
         let folder = config.run.crash_dir.clone()?;
         let (entity, hostname) = (config.name.clone(), config.hostname.clone());
-        Some(Self { folder, entity, hostname, reports: AtomicUsize::new(0) })
+        let mut random = [0; 16];
+        // The time alone still makes an ID unique.
+        let _ = getrandom::fill(&mut random);
+        let uuid = uuid::Builder::from_random_bytes(random).into_uuid();
+        Some(Self { folder, entity, hostname, uuid, reports: AtomicUsize::new(0) })
     }
 
     /// Writes a report for a panic. This runs in the panic hook, so errors are only printed.
-    pub fn report(&self, panic: &PanicHookInfo<'_>) {
+    pub fn report(&self, panic: &PanicHookInfo<'_>, when: jiff::Timestamp) {
         if self.reports.fetch_add(1, Relaxed) >= REPORTS_MAX {
             return;
         }
         let text = format!("panic: {}", panic.payload_as_str().unwrap_or("no text"));
         let at = panic.location().map_or(("?", 0), |at| (at.file(), at.line()));
         let thread = std::thread::current();
-        let info = CrashInfo { text, at, thread: thread.name().unwrap_or("?") };
+        let info = CrashInfo { when, text, at, thread: thread.name().unwrap_or("?") };
         self.write_or_warn(&info, &frames(&Backtrace::force_capture().to_string()));
     }
 
     fn write_or_warn(&self, info: &CrashInfo<'_>, frames: &[String]) {
         if let Err(error) = self.write(info, frames) {
-            eprintln!("cannot write a crash report to {}: {error}", self.folder.display());
+            let _ =
+                writeln!(io::stderr(), "cannot write a crash report to {}: {error}", self.folder.display());
         }
     }
 
     fn write(&self, info: &CrashInfo<'_>, frames: &[String]) -> io::Result<()> {
-        let when = jiff::Timestamp::now().strftime("%Y-%m-%dT%H:%M:%S%.6fZ").to_string();
-        let mut random = [0; 16];
-        getrandom::fill(&mut random).map_err(io::Error::other)?;
-        let id = format!("{when}_{}", uuid::Builder::from_random_bytes(random).into_uuid());
+        let when = info.when.strftime("%Y-%m-%dT%H:%M:%S%.6fZ").to_string();
+        let id = format!("{when}_{}", self.uuid);
         let meta = self.meta(&id, &when, info, frames);
         write_report(&self.folder.join(&id), &meta)
     }
 
     fn meta(&self, id: &str, when: &str, info: &CrashInfo<'_>, frames: &[String]) -> Value {
-        let CrashInfo { text, at: (file, line), thread } = info;
+        let CrashInfo { text, at: (file, line), thread, .. } = info;
         let text: String = text.chars().take(TEXT_MAX).collect();
         let system = rustix::system::uname();
         // The manager parses this message (`sanitize_assert_msg`), and rejects the report unless it has Ceph's format.
@@ -198,7 +213,13 @@ mod tests {
 
     pub(crate) fn reporter(folder: &str) -> Reporter {
         let (entity, hostname) = ("client.lus.a".to_owned(), "gw1".to_owned());
-        Reporter { folder: folder.into(), entity, hostname, reports: AtomicUsize::new(0) }
+        Reporter {
+            folder: folder.into(),
+            entity,
+            hostname,
+            uuid: uuid::Uuid::nil(),
+            reports: AtomicUsize::new(0),
+        }
     }
 
     #[test]
@@ -216,7 +237,7 @@ mod tests {
     fn child_process_panics_repeatedly() {
         let Ok(folder) = std::env::var(FOLDER) else { return };
         let reporter = reporter(&folder);
-        std::panic::set_hook(Box::new(move |panic| reporter.report(panic)));
+        std::panic::set_hook(Box::new(move |panic| reporter.report(panic, jiff::Timestamp::now())));
         for n in 0..REPORTS_MAX + 2 {
             let _ = std::panic::catch_unwind(|| panic!("a test, {n}"));
         }

@@ -140,7 +140,7 @@ pub fn obstacles(
     let past = RefusalHistory::of(map);
     let (mut not_served, mut volatile, mut waiting) = (Vec::new(), Vec::new(), Vec::new());
     let (mut untried, mut mute) = (BTreeMap::<&DaemonId, Vec<LuName>>::new(), BTreeSet::new());
-    for lu in map.lus().filter(|lu| !lu.released) {
+    for lu in map.lus().filter(|lu| !lu.released && !map.is_suspended(&lu.id)) {
         let placement = map.placement(&lu.id);
         let owner = placement.and_then(|placement| map.daemon(&placement.owner));
         match (placement, owner.filter(|owner| owner.state.is_up())) {

@@ -1,9 +1,9 @@
 //! Assembles the cluster's health: runs every check, then merges in the daemons' reports.
 
 use super::{
-    DaemonReports, Detail, HealthCheck, Observations, Subject, daemon_down, daemon_flapping, failover,
-    flag_set, images, interrupted, limits, location, lu_migrating, lu_no_owner, lu_released, lu_suspect,
-    map_state, no_leader, not_served, numbers, paths, reports,
+    DaemonReports, Detail, HealthCheck, Observations, Subject, crashes, daemon_down, daemon_flapping,
+    failover, flag_set, images, interrupted, limits, location, lu_migrating, lu_no_owner, lu_released,
+    lu_suspect, map_state, no_leader, not_served, numbers, paths, reports,
 };
 use crate::health::code::{Code, ReportedCheck};
 use crate::map::LusMap;
@@ -25,6 +25,8 @@ pub fn assemble(map: &LusMap, seen: &Observations, now: Timestamp) -> Vec<Health
         daemon_down(map),
         daemon_flapping(map, now),
         map_state::old_daemons(map),
+        crashes::repeated(map, now),
+        crashes::suspended(map),
         no_leader(map),
         flag_set(map),
         lu_no_owner(map),

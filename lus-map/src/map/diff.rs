@@ -68,6 +68,8 @@ pub struct MapDiff {
     pub meta: bool,
     /// Whether the leader changed or resigned.
     pub leader: bool,
+    /// Whether the record of crashes and suspended LUs changed.
+    pub crashes: bool,
     /// Changes to daemon instances.
     pub daemons: Delta<InstanceKey, DaemonInstance>,
     /// Changes to targets.
@@ -95,6 +97,7 @@ impl MapDiff {
     pub fn is_empty(&self) -> bool {
         !self.meta
             && !self.leader
+            && !self.crashes
             && self.daemons.is_empty()
             && self.targets.is_empty()
             && self.hosts.is_empty()
@@ -117,6 +120,7 @@ impl LusMap {
             to: newer.epoch(),
             meta: self.meta.raw() != newer.meta.raw(),
             leader: self.leader() != newer.leader(),
+            crashes: self.crash_state() != newer.crash_state(),
             daemons: Delta::between(&self.daemons, &newer.daemons),
             targets: Delta::between(&self.targets, &newer.targets),
             hosts: Delta::between(&self.hosts, &newer.hosts),

@@ -236,6 +236,7 @@ impl fmt::Display for LusMap {
         self.placements().try_for_each(|placement| writeln!(f, "{placement}"))?;
         self.disk_groups().try_for_each(|group| writeln!(f, "{group}"))?;
         self.schedules().try_for_each(|schedule| writeln!(f, "{schedule}"))?;
+        self.suspended().try_for_each(|lu| writeln!(f, "suspended {lu}"))?;
         self.others.iter().try_for_each(|(key, raw)| writeln!(f, "unknown '{key}' {} bytes", raw.len()))
     }
 }

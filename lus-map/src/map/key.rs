@@ -14,6 +14,7 @@
 //! | `portal.<address>` | [`FloatingPortal`](crate::FloatingPortal) |
 //! | `schedule.<scope>,<seconds>` | [`Schedule`](crate::Schedule) |
 //! | `snapgroup.<name>` | [`DiskGroup`](crate::DiskGroup) |
+//! | `suspensions` | recent [crashes](crate::crash) |
 //! | `inc.<epoch>` | [`Increment`](crate::Increment): history, not an entity |
 //!
 //! Epochs are padded to 20 digits and LUNs to 5, so that keys sort numerically. A key of any other kind comes from a
@@ -75,6 +76,8 @@ pub enum Key {
     Schedule(ScheduleKey),
     /// A disk group.
     DiskGroup(GroupName),
+    /// Recent crashes, and the LUs that may have caused them.
+    Suspensions,
     /// A key of a kind that only a newer version of LUS knows.
     Other(Arc<str>),
 }
@@ -110,9 +113,13 @@ impl Key {
     }
 
     /// The key's position in a stored increment. Releases before 0.5 expect the keys of subsystems among the unknown
-    /// kinds: last, and sorted as strings.
+    /// kinds: last, and sorted as strings. `suspensions` follows them.
     pub(crate) fn stored_order(&self) -> Cow<'_, Self> {
-        if self.is_nvme() { Cow::Owned(Self::Other(self.to_string().into())) } else { Cow::Borrowed(self) }
+        if self.is_nvme() || *self == Self::Suspensions {
+            Cow::Owned(Self::Other(self.to_string().into()))
+        } else {
+            Cow::Borrowed(self)
+        }
     }
 
     /// The first iSCSI name in this key that LUS release 0.2 cannot parse, if any.
@@ -137,6 +144,7 @@ impl FromStr for Key {
             _ if key.len() > KEY_BYTES_MAX => Err("it is longer than 512 bytes".to_owned()),
             None if key == "meta" => Ok(Self::Meta),
             None if key == "leader" => Ok(Self::Leader),
+            None if key == "suspensions" => Ok(Self::Suspensions),
             Some(("daemon", rest)) => instance(rest).map(Self::Daemon),
             Some(("target", rest)) => iqn(rest).map(Self::Target),
             Some(("host", rest)) => host(rest).map(Self::Host),
@@ -245,6 +253,7 @@ impl fmt::Display for Key {
                 write!(f, "schedule.{},{:0INTERVAL_DIGITS$}", key.scope, key.every.seconds())
             }
             Self::DiskGroup(name) => write!(f, "snapgroup.{name}"),
+            Self::Suspensions => f.write_str("suspensions"),
             Self::Other(key) => f.write_str(key),
         }
     }

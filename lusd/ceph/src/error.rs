@@ -1,5 +1,7 @@
 //! Errors of control-path calls. The data path uses smaller types: [`SubmitError`](crate::SubmitError) and [`Errno`].
 
+use lusd_common::crash_context;
+
 use crate::Errno;
 use crate::pending::Pending;
 
@@ -175,7 +177,8 @@ pub(crate) async fn blocking_untracked<T: Send + 'static>(
     op: &'static str,
     call: impl FnOnce() -> Result<T> + Send + 'static,
 ) -> Result<T> {
-    match tokio::task::spawn_blocking(call).await {
+    let lu = crash_context::lu();
+    match tokio::task::spawn_blocking(move || crash_context::call_for(lu, call)).await {
         Ok(result) => result,
         Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
         Err(_) => Err(Error::Shutdown { op }),

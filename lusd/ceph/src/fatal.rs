@@ -36,25 +36,36 @@ impl FatalSignal {
 }
 
 /// Installs handlers so that a thread that receives a fatal signal calls `handler` and then terminates the process with
-/// that signal.
+/// that signal. The second argument is true for a program fault, and false if another process sent the signal or
+/// memory ran out.
 ///
 /// `handler` may deadlock, because the interrupted code may hold any lock, including the allocator's. Another thread
 /// must therefore call [`FatalSignal::terminate_process`] after a timeout.
 ///
 /// # Errors
 /// Fails if a handler cannot be installed.
-pub fn on_fatal_signal(handler: impl Fn(&'static FatalSignal) + Send + Sync + 'static) -> io::Result<()> {
+pub fn on_fatal_signal(
+    handler: impl Fn(&'static FatalSignal, bool) + Send + Sync + 'static,
+) -> io::Result<()> {
     let handler = Arc::new(handler);
     for signal in &ALL {
         let handler = handler.clone();
-        let action = move || {
-            handler(signal);
+        let action = move |info: &libc::siginfo_t| {
+            // Rust and C++ both abort right after a failed allocation, which has set errno.
+            let lacks_memory =
+                signal.number == SIGABRT && io::Error::last_os_error().raw_os_error() == Some(libc::ENOMEM);
+            // SAFETY: a code of at most SI_USER means that a process sent the signal, and the kernel has stored its ID.
+            let sender = (info.si_code <= libc::SI_USER).then(|| unsafe { info.si_pid() });
+            handler(
+                signal,
+                !lacks_memory && sender.is_none_or(|pid| u32::try_from(pid) == Ok(std::process::id())),
+            );
             signal.terminate_process()
         };
         // SAFETY: the action is not async-signal-safe: it allocates and takes locks, so it can deadlock or see
         // half-updated data. That is acceptable because the interrupted code never resumes, and the process would have
         // terminated here anyway.
-        unsafe { signal_hook_registry::register_signal_unchecked(signal.number, action) }?;
+        unsafe { signal_hook_registry::register_unchecked(signal.number, action) }?;
     }
     Ok(())
 }

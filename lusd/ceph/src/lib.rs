@@ -93,5 +93,5 @@ pub use preparations::Preparation;
 pub use reaper::exit_immediately;
 pub use snapshot::{ImageSnapshot, LinkedImage};
 pub use usage::PoolUsage;
-pub use version::snapshots_exclude_blocked_writes;
+pub use version::{release, snapshots_exclude_blocked_writes};
 pub use watch::{NOTIFY_MAX_BYTES, Notify, NotifyAck, NotifyReply, Watch, WatchEvent, WatcherId};

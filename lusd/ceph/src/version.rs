@@ -9,7 +9,7 @@ use crate::heap::lookup_symbol;
 type VersionToStr = unsafe extern "C" fn() -> *const c_char;
 
 /// Returns the release, such as `16.2.15`, if the libraries export it.
-fn release() -> Option<String> {
+pub fn release() -> Option<String> {
     let found = lookup_symbol(c"_Z19ceph_version_to_strv");
     // SAFETY: the signature matches Ceph's common/version.h. A null pointer becomes `None`.
     let version_to_str = unsafe { std::mem::transmute::<*mut c_void, Option<VersionToStr>>(found) }?;

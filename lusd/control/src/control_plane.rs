@@ -41,6 +41,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 pub use self::shutdown::Stopped;
 use self::tasks::BackgroundTasks;
 pub use self::tasks::TaskKind;
+use crate::crashes::CrashTracker;
 use crate::links::PeerLinks;
 use crate::map::fences::{self, FenceMonitor};
 use crate::map::leader::{Driver, FenceAll};
@@ -154,6 +155,8 @@ pub struct Setup {
     pub links: Option<Arc<dyn PeerLinks>>,
     /// The SCSI task layer, through which hosts see the LUs.
     pub service: Arc<TaskService>,
+    /// Tracks the open LUs for the crash handler.
+    pub crashes: Arc<CrashTracker>,
     /// Called each time a handover or shutdown makes progress. The argument is the timeout for the next progress.
     pub on_drain_progress: fn(Duration),
     /// The safety rules to turn off. Only the simulation sets any.
@@ -280,6 +283,7 @@ impl<F: FrontEnd> ControlPlane<F> {
         };
         plane.start_leader(leads_sender, links.as_deref(), setup.disabled_rules);
         plane.start_scheduler();
+        plane.start_crash_tracker();
         plane.start_watchdog(identity.pool, links);
         Ok(plane)
     }
@@ -329,6 +333,15 @@ impl<F: FrontEnd> ControlPlane<F> {
         if self.shared.control.cluster().is_some() {
             self.tasks.spawn(TaskKind::Monitor, scheduler.run());
         }
+    }
+
+    fn start_crash_tracker(&mut self) {
+        let Shared { me, store, crashes, maps, .. } = &*self.shared;
+        self.tasks.spawn(TaskKind::Monitor, crashes.clone().run_batches(maps.clone()));
+        self.tasks.spawn(
+            TaskKind::MapWriter,
+            crashes.clone().run_expiry(me.id.clone(), store.clone(), maps.clone()),
+        );
     }
 
     fn start_watchdog(&mut self, pool: String, peers: Option<Arc<dyn PeerLinks>>) {
@@ -471,6 +484,7 @@ fn owner_state(setup: &Setup, clients: Vec<DataClient>) -> Arc<Shared> {
         open_failures: OpenFailures::start(me.clone(), store.clone(), RecordStore::new(store.objects())),
         soft_threshold_percent: settings.soft_threshold_percent,
         suspects: Arc::default(),
+        crashes: setup.crashes.clone(),
         clones: Arc::default(),
         snapshots: Arc::default(),
         drain_timeout: settings.drain_timeout,

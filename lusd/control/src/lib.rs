@@ -12,6 +12,7 @@
 #![forbid(unsafe_code)]
 
 pub mod control_plane;
+pub mod crashes;
 pub mod describe;
 pub mod floating;
 pub mod links;

@@ -19,6 +19,7 @@ mod pool_semaphore;
 pub mod reservations;
 
 use lusd_common::backoff::Backoff;
+use lusd_common::crash_context;
 use lusd_tasks::registry::Sessions;
 use std::sync::Arc;
 use std::time::Duration;
@@ -40,6 +41,7 @@ use tracing::{Instrument, debug, info, info_span, warn};
 use self::handover_waiters::HandoverWaiters;
 use self::missing_caps::MissingCaps;
 use self::open_failures::{OpenFailureState, OpenFailures};
+use crate::crashes::{CrashTracker, Phase};
 use crate::describe::Geometry;
 use crate::rados::clients::{ClientWatch, DataClient, DataClients};
 use crate::rados::fencer::Fencer;
@@ -114,6 +116,8 @@ pub struct Shared {
     pub maps: watch::Receiver<Arc<LusMap>>,
     /// The daemons that peer heartbeats suggest may be dead.
     pub suspects: Arc<Suspects>,
+    /// Tracks the open LUs, and delays those that may have crashed a daemon.
+    pub crashes: Arc<CrashTracker>,
     /// The block layer's state, shared with the connections. Used to wake commands that were waiting for an LU to
     /// accept I/O.
     pub service: Arc<BlockService>,
@@ -125,6 +129,12 @@ pub struct Shared {
 }
 
 impl Shared {
+    /// Whether this daemon must not open the LU now, because it may have caused crashes.
+    fn avoids(&self, lu: &LuId) -> bool {
+        let map = self.maps.borrow();
+        self.crashes.is_enabled() && (map.is_suspended(lu) || map.needs_batch(&self.me.id, lu))
+    }
+
     /// Reads the current map from RADOS.
     async fn newest_map(&self) -> Result<Arc<LusMap>, lus_map_store::StoreError> {
         self.newest.get(self.store.latest()).await
@@ -213,7 +223,7 @@ impl Owner {
     /// Starts the ownership task of one LU. The task sends each `Unit` that it creates through the channel `made`, to
     /// be published to hosts.
     pub fn start(shared: Arc<Shared>, wanted: DesiredState, made: mpsc::Sender<NewUnit>) -> Self {
-        let span = info_span!("lu", lu = %wanted.lu.name());
+        let (id, span) = (wanted.lu.id, info_span!("lu", lu = %wanted.lu.name()));
         let (state_sender, state) = watch::channel(if wanted.here { State::Opening } else { State::Idle });
         let (wanted, wanted_receiver) = watch::channel(wanted);
         let task = Task {
@@ -232,7 +242,7 @@ impl Owner {
             early: None,
             foreign_until: None,
         };
-        let task = shared.rados.spawn(Box::pin(task.run().instrument(span)));
+        let task = shared.rados.spawn(Box::pin(crash_context::with_lu(id, task.run().instrument(span))));
         Self { wanted, state, task }
     }
 
@@ -315,6 +325,9 @@ impl Task {
             let wanted = self.current();
             self.early.take_if(|early| !early.is_still_useful(&wanted));
             if wanted.gone || !wanted.here {
+                if self.early.is_none() {
+                    self.shared.crashes.forget(&lu.id);
+                }
                 self.foreign_until = None;
                 self.clear_health_check();
                 self.release_claim(&wanted.lu, &mut client).await;
@@ -330,6 +343,9 @@ impl Task {
                     until = Some(Instant::now() + RETRY_MAX);
                 }
                 unit = self.idle(unit, until).await;
+                continue;
+            }
+            if image_of(&lu).is_some() && !self.await_batch(&unit).await {
                 continue;
             }
             if matches!(*self.state.borrow(), State::Idle | State::Serving(_)) {
@@ -349,6 +365,9 @@ impl Task {
                 Err(failure) => {
                     let wait = if failure.needs_intervention() { RETRY_MAX } else { backoff.delay() };
                     self.report(&unit, &failure);
+                    if image_of(&lu).is_some() {
+                        self.shared.crashes.track(&unit, Phase::Open);
+                    }
                     // Do not raise a health check for a transient error.
                     if wait >= RETRY_MAX {
                         self.raise_health_check(&failure);
@@ -361,6 +380,26 @@ impl Task {
                 }
             }
         }
+    }
+
+    /// Waits until the LU's image may be opened, which is at once unless it may have caused crashes. Returns false if
+    /// the desired state changes first.
+    async fn await_batch(&mut self, unit: &Arc<Unit>) -> bool {
+        let crashes = self.shared.crashes.clone();
+        if crashes.phase(&unit.id).is_none() && self.shared.avoids(&unit.id) {
+            crashes.track(unit, Phase::Waiting);
+        }
+        if crashes.phase(&unit.id) == Some(Phase::Waiting) {
+            self.set(State::Waiting("it may have crashed a daemon, and opens after the others".to_owned()));
+            unit.scsi.set_access(AccessState::Transitioning);
+            tokio::select! {
+                biased;
+                _ = self.wanted.changed() => return false,
+                () = crashes.until_admitted(&unit.id) => self.set(State::Opening),
+            }
+        }
+        crashes.track(unit, Phase::Opening);
+        true
     }
 
     fn current(&mut self) -> DesiredState {

@@ -78,7 +78,8 @@ pub struct LoginReplay {
 
 impl Incoming for Accepted {
     fn serve(self: Box<Self>, shard: Rc<Shard>) -> Pin<Box<dyn Future<Output = ()>>> {
-        Box::pin(async move { serve(&shard, *self).await })
+        let host = self.stream.peer_addr().ok().filter(|_| self.via.is_none()).map(|peer| peer.ip());
+        Box::pin(lusd_common::crash_context::with_host(host, async move { serve(&shard, *self).await }))
     }
 }
 

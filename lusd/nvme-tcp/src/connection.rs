@@ -46,7 +46,8 @@ pub(crate) struct Accepted {
 
 impl Incoming for Accepted {
     fn serve(self: Box<Self>, shard: Rc<Shard>) -> Pin<Box<dyn Future<Output = ()>>> {
-        Box::pin(serve(shard, self))
+        let host = self.stream.peer_addr().ok().map(|peer| peer.ip());
+        Box::pin(lusd_common::crash_context::with_host(host, serve(shard, self)))
     }
 }
 

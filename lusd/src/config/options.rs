@@ -304,6 +304,12 @@ pub const OPTIONS: &[OptionSpec] = &[
         "/var/log/ceph/$cluster-$name.log",
         "log file (ignored with -d), reopened on SIGHUP or after it is renamed; empty: stderr",
     ),
+    row(
+        "lus_suspend_crashing_disks",
+        Kind::Bool,
+        "true",
+        "stop serving a disk that crashes its owners, and retry it later",
+    ),
     row("pid_file", Kind::Text, "", "file to write the process ID to"),
     row(
         "admin_socket",

@@ -11,7 +11,7 @@
 //! core dump.
 
 use std::backtrace::Backtrace;
-use std::io;
+use std::io::{self, Write};
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, OnceLock};
@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 use lusd_ceph::{FatalSignal, on_fatal_signal};
 use rustix::thread::{Pid, gettid};
 
-use super::{CrashInfo, REPORT_TIMEOUT, Reporter, frames};
+use super::{CrashInfo, REPORT_TIMEOUT, Reporter, evidence, frames};
 use crate::log::Log;
 
 /// How long the fallback thread may take to write a crash report without a backtrace, after the crashed thread has
@@ -33,6 +33,7 @@ const FALLBACK_TIMEOUT: Duration = Duration::from_secs(1);
 struct Crash {
     signal: &'static FatalSignal,
     thread: Pid,
+    when: jiff::Timestamp,
 }
 
 #[derive(Debug, Default)]
@@ -68,7 +69,9 @@ fn watch_for(
         "lus-crash-end",
         Box::new(move || of_guard.guard(report_timeout, &fallback, fallback_timeout)),
     )?;
-    on_fatal_signal(move |signal| shared.handle_signal(signal, &guard, &log, reports.as_deref()))
+    on_fatal_signal(move |signal, is_fault| {
+        shared.handle_signal(signal, is_fault, &guard, &log, reports.as_deref())
+    })
 }
 
 impl Shared {
@@ -76,13 +79,15 @@ impl Shared {
     fn handle_signal(
         &self,
         signal: &'static FatalSignal,
+        is_fault: bool,
         guard: &Thread,
         log: &Log,
         reports: Option<&Reporter>,
     ) {
         // The crash may have left the heap locked. So do not allocate before waking the guard thread, which ends the
         // process if the crash report hangs.
-        let crash = Crash { signal, thread: gettid() };
+        let when = jiff::Timestamp::now();
+        let crash = Crash { signal, thread: gettid(), when };
         match self.crash.get() {
             // This thread crashed again while reporting its first crash.
             Some(first) if first.thread == crash.thread => return,
@@ -94,26 +99,34 @@ impl Shared {
         }
         // If the signal results from a panic, the panic hook has already written a report.
         if !thread::panicking() {
+            if is_fault {
+                evidence::collect(when, reports.map(|reports| reports.uuid), false);
+            }
             self.write_report(reports, true);
         }
         self.reported.store(true, Relaxed);
+        evidence::await_commit();
         log.flush_pending();
     }
 
     fn write_report(&self, reports: Option<&Reporter>, on_crashed_thread: bool) {
-        let Some(Crash { signal, thread }) = self.crash.get() else { return };
+        let Some(Crash { signal, thread, when }) = self.crash.get() else { return };
         // The same wording as in Ceph's daemons.
         let text = format!("*** Caught signal ({}) **", signal.name);
         // Read the name from /proc: Rust does not know the names of threads created by Ceph's libraries.
         let name = std::fs::read_to_string(format!("/proc/self/task/{thread}/comm")).unwrap_or_default();
         if on_crashed_thread {
-            eprintln!("{text}\n in thread_name:{}", name.trim());
+            // librados can make stderr non-blocking, and `eprintln!` would then panic.
+            let _ = writeln!(io::stderr(), "{text}\n in thread_name:{}", name.trim());
         }
         if let Some(reports) = reports {
             let frames =
                 if on_crashed_thread { frames(&Backtrace::force_capture().to_string()) } else { Vec::new() };
             // Unlike a panic, a signal has no source location.
-            reports.write_or_warn(&CrashInfo { text, at: ("lusd", 0), thread: name.trim() }, &frames);
+            reports.write_or_warn(
+                &CrashInfo { when: *when, text, at: ("lusd", 0), thread: name.trim() },
+                &frames,
+            );
         }
     }
 
@@ -153,7 +166,7 @@ fn park_for(time: Duration) {
 
 #[cfg(test)]
 mod tests {
-    use std::io::{Read, Write};
+    use std::io::Read;
     use std::os::unix::process::ExitStatusExt;
     use std::path::Path;
     use std::process::{Command, ExitStatus, Stdio};

@@ -225,6 +225,9 @@ impl RadosClient for SimClient {
             if self.env.rados.state().hung_opens.contains(&*self.client.addr) {
                 std::future::pending::<()>().await;
             }
+            if let Some(daemon) = self.env.node.daemon() {
+                crate::crashes::reach(&daemon, crate::crashes::Call::Open, lu_index(&lu.id)).await;
+            }
             let open = Image::open(&self.client, &self.env.oracle, lu_index(&lu.id));
             let image = self.env.step(["open", "opened"], open).await?;
             let facts = ImageFacts { exclusive_lock: true, non_primary: false, same_image: true };

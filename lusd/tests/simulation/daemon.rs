@@ -18,6 +18,7 @@ use lusd_block::stale::limits::STALL_BOUND;
 use lusd_control::control_plane::{
     ControlPlane, DisabledRules, FrontEnd, MapFollower, Settings, Setup, TaskKind,
 };
+use lusd_control::crashes::CrashTracker;
 use lusd_control::map::register::{self, EndReason, Identity};
 use lusd_control::map::view::LocalDaemon;
 use lusd_control::rados::clients::DataClient;
@@ -83,6 +84,7 @@ pub(crate) struct Daemon {
     pub(crate) sessions: Arc<Sessions>,
     pub(crate) listening: AtomicBool,
     pub(crate) links: Arc<Links>,
+    pub(crate) crashes: Arc<CrashTracker>,
     /// Notified to simulate a SIGTERM to this instance.
     pub(crate) terminate: Notify,
     /// The daemon's term while it is the leader, otherwise `None`. Initialized when the control plane starts.
@@ -261,6 +263,7 @@ async fn register(
         sessions,
         listening: AtomicBool::new(false),
         links: Links::new(),
+        crashes: CrashTracker::new(Some(crate::crashes::VERSION.to_owned())),
         terminate: Notify::new(),
         leads: OnceLock::new(),
     });
@@ -288,6 +291,7 @@ async fn register(
         follower,
         links: Some(daemon.links.clone()),
         service: daemon.service.clone(),
+        crashes: daemon.crashes.clone(),
         on_drain_progress: |_| {},
         disabled_rules: DisabledRules {
             await_holder: sim.is_disabled(Rule::HolderAwaited),

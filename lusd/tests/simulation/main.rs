@@ -27,6 +27,7 @@
 //! `README.md` in this folder explains how to run the simulation and how to replay a seed.
 
 mod ceph;
+mod crashes;
 mod daemon;
 mod detector;
 mod fault;

@@ -11,6 +11,7 @@ use lusd::process::RestartState;
 use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
+use crate::crashes::Bugs;
 use crate::daemon::{self, Daemon, Ended};
 use crate::fault;
 use crate::links::Network;
@@ -90,6 +91,7 @@ pub(crate) struct World {
     /// The floating portals. Most runs have none.
     pub(crate) portals: Vec<Arc<Portal>>,
     pub(crate) network: Network,
+    pub(crate) bugs: Bugs,
     nodes: Mutex<Vec<Arc<Node>>>,
     /// The end of the window reserved by [`World::reserve_fault_window`].
     fault_window_end: Mutex<Option<Instant>>,
@@ -158,6 +160,7 @@ impl World {
             lus,
             portals: (0..portals).map(|index| Arc::new(Portal::new(index))).collect(),
             network: Network::default(),
+            bugs: Bugs::default(),
             nodes: Mutex::default(),
             fault_window_end: Mutex::default(),
         });

@@ -21,6 +21,7 @@ class Cause(NamedTuple):
 LONG_FORM = "(QA_FULL=1)"
 HEALTH, DAEMONS, DISKS = "qa/checks/health", "qa/checks/health-daemons", "qa/checks/health-disks"
 OPERATIONS, QUARANTINE = "qa/checks/operations", "qa/checks/quarantine"
+CRASHING = "qa/checks/crashing-disk"
 NETWORKS = "qa/checks/portal-networks"
 PORTALS, SNAPSHOTS = "qa/checks/floating-portals", "qa/checks/group-snapshots"
 
@@ -30,6 +31,10 @@ CAUSES = (
     Cause("LUS_DAEMON_SILENT", "the process is stopped", HEALTH, "silent"),
     Cause("LUS_DAEMON_FLAPPING", "the daemon died three times", DAEMONS, "flapping"),
     Cause("LUS_DAEMON_OLD_VERSION", "two versions are up", "tools/lus/tests/cluster/scripts.rs", "health_names_an_older_daemon_except_during_an_upgrade"),
+    Cause("LUS_DAEMON_CRASHES", "one daemon crashes alone", CRASHING, "bad_node"),
+    Cause("LUS_DAEMON_CRASHES", "a search is running", CRASHING, "on_a_thread"),
+    Cause("LUS_DAEMON_CRASHES", "one host crashes several disks", CRASHING, "what_counts"),
+    Cause("LUS_LU_SUSPENDED", "librbd crashes on one disk", CRASHING, "within_a_call"),
     Cause("LUS_DAEMON_STUCK", "a shard stands still", DAEMONS, "thread_stuck"),
     Cause("LUS_DAEMON_STUCK", "a RADOS client stands still", DAEMONS, "thread_stuck"),
     Cause("LUS_DAEMON_CAPS", "no right to the map's pool", HEALTH, "caps"),

@@ -128,6 +128,12 @@ const RELEASE_EXAMPLES: &str = "Examples:\
  because hosts do not expect its data to change.\
  \n\nTo move a disk to another pool, use `lus lu migrate` instead.";
 
+const RESUME_EXAMPLES: &str = "Examples:\
+ \n    lus lu resume rbd/web1\
+ \n\nA disk that crashes its owners is suspended, and `lus health detail` names the crash reports. The daemons retry it \
+ after ten minutes, then at growing intervals, and after an upgrade. This command retries it now. If the cause \
+ remains, daemons crash until the disk is suspended again.";
+
 const REACQUIRE_EXAMPLES: &str = "Examples:\
  \n    lus lu reacquire rbd/web1\
  \n    lus lu reacquire rbd/web1 --image ssd/web1          after an rbd migration\
@@ -197,6 +203,7 @@ const LS_EXAMPLES: &str = "OWNER is the daemon that is assigned to serve the dis
  \n    lost       the owner daemon has stopped serving the disk (after a restart, for example) and has yet to \
  reopen it\
  \n    down       the owner daemon is down\
+ \n    suspended  the disk has crashed daemons; see lus lu resume\
  \n    unplaced   no daemon is available to serve the disk";
 
 const INFO_EXAMPLES: &str = "Examples:\
@@ -311,6 +318,13 @@ pub(crate) enum LuCommand {
     #[command(after_long_help = RELEASE_EXAMPLES)]
     Release {
         /// Logical unit to release
+        #[arg(value_name = "LU")]
+        lu: LuName,
+    },
+    /// Serve a logical unit that was suspended because it crashed daemons
+    #[command(after_long_help = RESUME_EXAMPLES)]
+    Resume {
+        /// Suspended logical unit
         #[arg(value_name = "LU")]
         lu: LuName,
     },
@@ -490,6 +504,7 @@ impl LuCommand {
             Self::Move { lu, daemon, really } => place::move_to(session, lu, daemon, really.yes).await,
             Self::Pin { lu, daemon, really } => place::pin(session, lu, daemon.as_ref(), really.yes).await,
             Self::Unpin { lu } => place::unpin(session, lu).await,
+            Self::Resume { lu } => place::resume(session, lu).await,
             Self::Takeover { lu, really } => takeover::takeover(session, lu, really.yes).await,
             Self::Release { lu } => release::release(session, lu).await,
             Self::Reacquire { lu, image, really } => {

@@ -123,7 +123,7 @@ impl Backup {
         let daemons = daemons(destination.map, same.then_some(&self.map));
         let ids: HashSet<&DaemonId> = daemons.iter().map(|(daemon, _)| &daemon.id).collect();
         let stays = |key: &Key| match key {
-            Key::Meta | Key::Leader | Key::Daemon(_) | Key::Portal(_) => false,
+            Key::Meta | Key::Leader | Key::Daemon(_) | Key::Portal(_) | Key::Suspensions => false,
             Key::Placement(lu) => {
                 same && self.map.placement(lu).is_some_and(|placement| {
                     let pin = placement.pin.as_ref();
@@ -134,6 +134,8 @@ impl Backup {
         };
         let mut entries: Vec<(String, Vec<u8>)> = vec![(Key::Meta.to_string(), meta.to_bytes())];
         entries.extend(daemons.iter().map(|(daemon, raw)| (daemon.omap_key().to_string(), raw.to_vec())));
+        let suspensions = destination.map.and_then(|map| map.raw(&Key::Suspensions));
+        entries.extend(suspensions.map(|raw| (Key::Suspensions.to_string(), raw.to_vec())));
         for portal in self.map.floating_portals() {
             if portal.min_writer > WRITER {
                 return Err(RestoreError::TooOld(portal.min_writer));

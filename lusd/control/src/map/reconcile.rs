@@ -190,7 +190,10 @@ impl ReconcilerState {
             tokio::select! {
                 biased;
                 _ = &mut stopped => break,
-                _ = tick.tick() => self.count(),
+                _ = tick.tick() => {
+                    self.count();
+                    self.shared.crashes.tick();
+                }
                 _ = error_scan.tick() => self.failing.scan(&self.units, &self.service.block.health_checks),
                 Some(first) = made.recv() => {
                     let mut batch = vec![first];
@@ -229,6 +232,10 @@ impl ReconcilerState {
     }
 
     fn apply(&mut self, map: Arc<LusMap>, follow: &MapWatch) {
+        // The process is about to end, and must not start handovers in a librbd that has crashed.
+        if self.shared.crashes.has_crashed() {
+            return;
+        }
         let diff = match &self.map {
             Some(before) => before.diff(&map),
             None => map.diff_from_empty(),
@@ -351,7 +358,8 @@ impl ReconcilerState {
                 });
             }
         }
-        for id in diff.placements.keys() {
+        let suspended = self.map.iter().flat_map(|before| before.suspended()).chain(map.suspended());
+        for id in diff.placements.keys().chain(suspended.filter(|_| diff.crashes)) {
             let (here, elsewhere) = self.placement(map, id);
             if let Some(owner) = self.owners.get(id) {
                 owner.update_desired(|wanted| (wanted.here, wanted.elsewhere) = (here, elsewhere));
@@ -381,9 +389,11 @@ impl ReconcilerState {
     }
 
     /// Returns whether the LU is placed on this daemon, and otherwise the daemon on which it is placed. An LU that an
-    /// administrator has taken out of service (`lus lu release`) is placed nowhere.
+    /// administrator has taken out of service (`lus lu release`) is placed nowhere, and so is a suspended one.
     fn placement(&self, map: &LusMap, id: &LuId) -> (bool, Option<DaemonId>) {
-        if map.lu(id).is_some_and(|lu| lu.released) {
+        if map.lu(id).is_some_and(|lu| lu.released)
+            || self.shared.crashes.is_enabled() && map.is_suspended(id)
+        {
             return (false, None);
         }
         match map.placement(id).map(|placement| &placement.owner) {

@@ -88,8 +88,10 @@ impl Work {
                 let is_listed = |id: &str, list: &[String]| list.iter().any(|listed| listed == id);
                 let is_owned =
                     |lu: &Lu| map.placement(&lu.id).is_some_and(|at| is_listed(at.owner.as_str(), &owners));
-                let is_asked =
-                    |lu: &&Lu| is_listed(&lu.id.to_string(), &lus) || (!lu.released && is_owned(lu));
+                let is_asked = |lu: &&Lu| {
+                    is_listed(&lu.id.to_string(), &lus)
+                        || (!lu.released && !map.is_suspended(&lu.id) && is_owned(lu))
+                };
                 // `owners` lists the daemons that are about to be stopped. Skip the probes if this daemon is one of
                 // them.
                 let asked = map.lus().filter(is_asked).filter(|_| !is_listed(shared.me.id.as_str(), &owners));

@@ -28,7 +28,8 @@ impl Task {
     pub(super) async fn reclaim(&self, lu: &Lu, client: &DataClient) -> bool {
         let Some(migration) = lu.migration.as_ref().filter(|_| lu.released) else { return true };
         let Some(held) = migration.held else { return true };
-        if !self.is_placed_here(&self.shared.maps.borrow(), lu) {
+        let map = self.shared.maps.borrow().clone();
+        if !self.is_placed_here(&map, lu) || map.is_suspended(&lu.id) {
             return true;
         }
         match self.try_reclaim(lu, held, client).await {

@@ -53,7 +53,7 @@ impl Task {
             None => Operation::None,
         });
         let backend = match (&held.image, &lu.backend) {
-            (Some(image), _) => image.backend(),
+            (Some(image), _) => self.shared.crashes.serve(unit, image.backend()),
             (None, MapBackend::Ram { size_bytes, .. }) => Box::new(RamStore::new(*size_bytes)),
             (None, _) => Box::new(Null),
         };

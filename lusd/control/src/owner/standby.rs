@@ -17,6 +17,7 @@ use tokio::time::Instant;
 use tracing::info;
 
 use super::{DesiredState, Shared, Task, has_same_image, image_of};
+use crate::crashes::Phase;
 use crate::rados::Opened;
 use crate::rados::clients::DataClient;
 
@@ -100,7 +101,11 @@ impl Task {
             _ = self.wanted.changed() => return unit,
             () = tokio::time::sleep_until(until.unwrap_or_else(Instant::now)), if until.is_some() => return unit,
             () = wait_until_successor(&self.shared, &lu), if kept.is_none() => {
-                self.early = self.open_early(lu).await;
+                if !self.shared.avoids(&lu.id) {
+                    self.shared.crashes.track(&unit, Phase::Opening);
+                    self.early = self.open_early(lu).await;
+                    self.shared.crashes.track(&unit, Phase::Open);
+                }
                 return unit;
             }
             () = unit.size_refresh_requested() => {}

@@ -39,6 +39,8 @@ pub(crate) enum State {
     Unplaced,
     /// The LU's image is in the trash.
     Trashed,
+    /// The LU is not served, because it has crashed its owners.
+    Suspended,
 }
 
 impl State {
@@ -51,7 +53,8 @@ impl State {
         };
         let state = record.map_or(&LuState::New, |record| &record.state);
         let of_owner = |id: &DaemonId| map.placement(&lu.id).is_none_or(|placement| placement.owner == *id);
-        if lu.released && state.holder().is_none() {
+        // A suspended LU's record may still name the owner that crashed.
+        if lu.released && (state.holder().is_none() || map.is_suspended(&lu.id)) {
             return if lu.trashed.is_some() { Self::Trashed } else { Self::Released };
         }
         match (state, map.placement(&lu.id)) {
@@ -59,6 +62,7 @@ impl State {
                 if of_owner(&holder.daemon) { Self::Serving } else { Self::Moving }
             }
             (LuState::Moving { from, .. }, _) if held(&from.daemon, from.up_from) => Self::Moving,
+            _ if map.is_suspended(&lu.id) => Self::Suspended,
             (_, None) => Self::Unplaced,
             (_, Some(placement)) if !is_up(&placement.owner) => Self::Down,
             (LuState::New, _) => Self::New,
@@ -119,6 +123,7 @@ impl fmt::Display for State {
             Self::Moving => "moving",
             Self::Released => "released",
             Self::Trashed => "trashed",
+            Self::Suspended => "suspended",
             Self::New => "new",
             Self::Lost => "lost",
             Self::Takeover => "takeover",

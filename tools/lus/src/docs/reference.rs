@@ -188,7 +188,7 @@ fn health() -> String {
 /// Formats the commands in a sentence as Markdown code. A command continues with subcommands, options and placeholders.
 fn mark_commands(sentence: &str) -> String {
     /// The words of Ceph's commands, and literal arguments of `lus`.
-    const LITERALS: &str = "blocklist config detail health image info ls nofailover osd pool remove rm";
+    const LITERALS: &str = "blocklist config crash detail health image info ls nofailover osd pool remove rm";
     let (root, mut marked, mut rest) = (command(), Vec::new(), sentence.split(' ').peekable());
     while let Some(first) = rest.next() {
         let (mut words, mut level, mut punctuation) =

@@ -34,6 +34,7 @@ impl LuCommand {
             | Self::Move { .. }
             | Self::Pin { .. }
             | Self::Unpin { .. }
+            | Self::Resume { .. }
             | Self::Takeover { .. }
             | Self::Unreserve { .. }
             | Self::Access { .. }

@@ -1,4 +1,5 @@
 //! `lus lu move|pin|unpin`: changes which daemon the map assigns an LU to. The daemons perform the handover.
+//! `lus lu resume` lets that daemon serve a suspended LU.
 
 use lus_map::{Backend, DaemonId, LuName, LusMap, change};
 use lusd_ceph::Errno;
@@ -135,4 +136,12 @@ mod tests {
         let ended = then(&map, |map, origin| change::daemon::retire(map, origin, (&key.id, key.up_from)));
         assert!(confirm_data_loss(&ended, &ram, &b, false).is_ok(), "the data is already lost");
     }
+}
+
+/// Ends the suspension of an LU that has crashed daemons.
+///
+/// # Errors
+/// ENOENT.
+pub(super) async fn resume(session: &Session, name: &LuName) -> Result<Reply> {
+    Ok(session.change(|map, origin| change::crash::resume(map, origin, name)).await?.into_reply())
 }

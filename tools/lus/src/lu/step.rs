@@ -27,6 +27,12 @@ pub(super) fn step(
             command!("lus lu restore {}", lu.name())
         ));
     }
+    if map.is_suspended(&lu.id) {
+        return Some(format!(
+            "it has crashed daemons; to have it served again: {}",
+            command!("lus lu resume {}", lu.name())
+        ));
+    }
     if lu.released && record.is_none_or(|record| record.state.holder().is_none()) {
         return Some(format!(
             "it is released; to have it served again: {}",

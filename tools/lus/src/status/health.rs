@@ -144,6 +144,7 @@ fn lu_status(id: LuId, facts: &Facts) -> LuStatus {
             Startup::Unclaimed(facts.state.to_string())
         }
         State::Serving
+        | State::Suspended
         | State::Stalled
         | State::Silent
         | State::Moving

@@ -1,0 +1,208 @@
+//! Decides which LU crashes its owners, suspends it, and returns it to service (decision 20).
+
+use std::collections::BTreeSet;
+
+use uuid::Uuid;
+
+use super::{Change, Draft, Refusal, placement};
+use crate::increment::Origin;
+use crate::map::LusMap;
+use crate::map::key::Key;
+use crate::map::placement::EligibleDaemons;
+use crate::model::crash::{
+    Activity, BLAMED_MAX, CRASH_LIFETIME, CRASHES_MAX, Crash, CrashState, EVIDENCE_MAX, Evidence,
+    FAST_ROUNDS, SEARCH_LIFETIME, SUSPECTS_MAX, SUSPENSION_MAX,
+};
+use crate::model::flag::Flag;
+use crate::model::{BASE_WRITER, PlacementReason};
+use crate::value::id::{DaemonId, Epoch, LuId, LuName};
+use crate::value::time::Timestamp;
+
+/// Records a crash of `daemon`, and draws the conclusions. Does nothing if the crash is known or old, or if the daemon
+/// has registered again.
+///
+/// # Errors
+/// [`Refusal::TooOld`].
+pub fn record(
+    map: &LusMap,
+    origin: &Origin,
+    daemon: &DaemonId,
+    evidence: &Evidence,
+) -> Result<Change, Refusal> {
+    let (mut state, when) = (current(map, origin.when), Timestamp(evidence.when));
+    let is_valid = map.fsid().as_u128() == evidence.fsid && when.distance(origin.when) < SEARCH_LIFETIME;
+    let instance = map.instance(daemon, Epoch(evidence.up_from)).map(|instance| instance.key());
+    let Some(instance) = instance.filter(|key| is_valid && state.crashes.iter().all(|it| it.daemon != *key))
+    else {
+        return Ok(Change::Already { message: "the crash is known or old".to_owned() });
+    };
+    let crash = Crash {
+        daemon: instance,
+        when,
+        report: evidence.report.map(Uuid::from_u128),
+        host: evidence.host,
+        is_searched: evidence.lu.is_none() && evidence.host.is_none() && !evidence.is_own_panic,
+        is_explained: false,
+    };
+    push_bounded(&mut state.crashes, crash.clone(), CRASHES_MAX);
+    let blamed = if crash.is_searched { narrow(&mut state, evidence) } else { evidence.lu.map(lu_id) };
+    let (mut draft, mut message) = (Draft::new(map, origin), format!("lus.{daemon} crashed"));
+    if let Some(lu) = blamed.and_then(|lu| map.lu(&lu))
+        && blame(&mut draft, &mut state, &lu.id, crash, &evidence.version)
+    {
+        message = format!("{message}; {} is suspended", lu.name());
+    }
+    finish(draft, state, message)
+}
+
+/// Runs one round of the search among the crashed daemon's LUs. Returns the LU that has failed a trial, if any.
+fn narrow(state: &mut CrashState, evidence: &Evidence) -> Option<LuId> {
+    let with = |wanted: &[Activity]| -> BTreeSet<LuId> {
+        evidence
+            .lus
+            .iter()
+            .filter(|(_, activity)| wanted.contains(activity))
+            .map(|(lu, _)| lu_id(*lu))
+            .collect()
+    };
+    let (waiting, open) = (with(&[Activity::Waiting]), with(&[Activity::Idle, Activity::Busy]));
+    let busy = with(&[Activity::Busy]);
+    let active = if busy.is_empty() || state.rounds >= FAST_ROUNDS { &open } else { &busy };
+    let batch: BTreeSet<LuId> =
+        evidence.batch.iter().copied().map(lu_id).filter(|lu| active.contains(lu)).collect();
+    let failed = batch.first().copied().filter(|_| evidence.is_trial && state.may_search());
+    let known = if batch.is_empty() { active & &state.suspects } else { batch };
+    if known.is_empty() {
+        // The daemon has crashed without the waiting LUs, which voids their trials.
+        state.blamed.retain(|lu, blame| blame.is_suspended || !blame.is_searched() || !waiting.contains(lu));
+    }
+    // Such a crash may also have a second cause. The first must then stay closed, or it would spoil every round.
+    if known.is_empty() || !state.deferred.is_disjoint(&waiting) {
+        state.deferred.extend(&waiting);
+    }
+    state.deferred = state.deferred.difference(&open).copied().take(SUSPECTS_MAX).collect();
+    let elsewhere = state.suspects.iter().filter(|lu| !open.contains(lu) && !waiting.contains(lu));
+    let here = if known.is_empty() { active } else { &known };
+    state.suspects = here.iter().chain(elsewhere).copied().take(SUSPECTS_MAX).collect();
+    state.rounds = state.rounds.saturating_add(1);
+    failed
+}
+
+/// Counts a crash against an LU. Returns true if that suspends it. Otherwise the LU moves, so that the next crash tells
+/// a bad LU from a bad node.
+fn blame(draft: &mut Draft<'_>, state: &mut CrashState, lu: &LuId, crash: Crash, version: &str) -> bool {
+    let map = draft.map;
+    let (Some(image_id), Some(at)) = (map.image_id_of(lu), map.placement(lu)) else { return false };
+    if map.is_suspended(lu) || state.blamed.len() >= BLAMED_MAX && !state.blamed.contains_key(lu) {
+        return false;
+    }
+    let crashed = crash.daemon.id.clone();
+    let may_move = !map.is_set(Flag::NoMove) && !map.is_set(Flag::NoFailover);
+    let has_crashed = |id: &DaemonId| {
+        map.daemon(id).is_some_and(|it| state.crashes.iter().any(|crash| crash.daemon == it.key()))
+    };
+    let other = EligibleDaemons::excluding(map, has_crashed).preferred_capable(at).filter(|_| may_move);
+    let blame = state.blamed.entry(*lu).or_default();
+    let is_confirmed = blame.crashes.iter().any(|earlier| other.is_none() || earlier.daemon.id != crashed);
+    (blame.image_id, blame.changed) = (image_id.to_owned(), draft.when());
+    push_bounded(&mut blame.crashes, crash, EVIDENCE_MAX);
+    blame.versions.retain(|known| known != version);
+    push_bounded(&mut blame.versions, version.to_owned(), EVIDENCE_MAX);
+    if !is_confirmed {
+        if let Some(other) = other.filter(|_| at.owner == crashed) {
+            placement::replace(draft, at, other, PlacementReason::Refused);
+        }
+        return false;
+    }
+    (blame.is_suspended, blame.suspensions) = (true, blame.suspensions.saturating_add(1));
+    for crash in &mut state.crashes {
+        crash.is_explained |= blame.crashes.contains(crash) || crash.is_searched && blame.is_searched();
+    }
+    if blame.is_searched() {
+        // A search for a second cause starts with the remaining suspects.
+        state.rounds = state.rounds.min(2);
+        state.suspects.remove(lu);
+    }
+    true
+}
+
+/// Forgets old crashes, and ends the suspensions of the LUs on `daemon` that are due, or that `version` has not crashed
+/// on. Without a version, it ends them all.
+///
+/// # Errors
+/// [`Refusal::TooOld`].
+pub fn expire(
+    map: &LusMap,
+    origin: &Origin,
+    daemon: &DaemonId,
+    version: Option<&str>,
+) -> Result<Change, Refusal> {
+    let (mut state, mut names) = (current(map, origin.when), Vec::new());
+    for (lu, blame) in state.blamed.iter_mut().filter(|(_, blame)| blame.is_suspended) {
+        let is_due = blame.changed.distance(origin.when) >= blame.suspension()
+            || !blame.versions.iter().any(|crashed| Some(crashed.as_str()) == version);
+        if is_due && map.placement(lu).is_some_and(|at| at.owner == *daemon) {
+            (blame.is_suspended, blame.changed) = (false, origin.when);
+            names.extend(map.lu(lu).map(|lu| lu.name().to_string()));
+        }
+    }
+    let message = if names.is_empty() {
+        "forget old crashes".to_owned()
+    } else {
+        format!("retry {}", names.join(", "))
+    };
+    finish(Draft::new(map, origin), state, message)
+}
+
+/// `lus lu resume`: ends an LU's suspension, and forgets the crashes that counted against it.
+///
+/// # Errors
+/// [`Refusal::NoSuchLu`], [`Refusal::TooOld`].
+pub fn resume(map: &LusMap, origin: &Origin, name: &LuName) -> Result<Change, Refusal> {
+    let lu = map.lu_named(name).ok_or_else(|| Refusal::NoSuchLu(name.clone()))?;
+    if !map.is_suspended(&lu.id) {
+        return Ok(Change::Already { message: format!("logical unit '{name}' is not suspended") });
+    }
+    let mut state = current(map, origin.when);
+    state.blamed.remove(&lu.id);
+    finish(Draft::new(map, origin), state, format!("logical unit '{name}' is no longer suspended"))
+}
+
+/// The map's state without the evidence that has expired, or whose image has left the map.
+fn current(map: &LusMap, now: Timestamp) -> CrashState {
+    let mut state = map.crash_state().cloned().unwrap_or_default();
+    state.crashes.retain(|crash| crash.when.distance(now) < CRASH_LIFETIME);
+    if state.searched().next().is_none_or(|last| last.when.distance(now) >= SEARCH_LIFETIME) {
+        (state.rounds, state.suspects, state.deferred) = Default::default();
+    }
+    state.blamed.retain(|lu, blame| {
+        let age = blame.changed.distance(now);
+        if !blame.is_suspended && age >= if blame.is_searched() { SEARCH_LIFETIME } else { CRASH_LIFETIME } {
+            blame.crashes.clear();
+        }
+        let counts = !blame.crashes.is_empty() || blame.suspensions > 0 && age < SUSPENSION_MAX;
+        counts && map.image_id_of(lu) == Some(&blame.image_id)
+    });
+    state
+}
+
+fn finish(mut draft: Draft<'_>, state: CrashState, message: String) -> Result<Change, Refusal> {
+    if state.crashes.is_empty() && state.blamed.is_empty() {
+        draft.remove(Key::Suspensions);
+    } else if draft.map.crash_state() != Some(&state) {
+        draft.put(&CrashState { min_writer: BASE_WRITER, ..state });
+    }
+    draft.finish(message.clone(), message)
+}
+
+fn lu_id(number: u128) -> LuId {
+    LuId(Uuid::from_u128(number))
+}
+
+fn push_bounded<T>(list: &mut Vec<T>, item: T, max: usize) {
+    list.push(item);
+    list.drain(..list.len().saturating_sub(max));
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,65 @@
+//! A back end that attributes its calls to an LU.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicU8;
+use std::sync::atomic::Ordering::Relaxed;
+
+use lus_map::LuId;
+use lusd_block::backend::{Backend, BackendFuture, Preparation, Primitive, Submitted};
+use lusd_block::shard::ShardContext;
+use lusd_common::crash_context::{call_for, with_lu};
+
+/// The number of the tracker's ticks for which an LU is busy after a call. librbd may crash after it has completed one.
+const BUSY_TICKS: u8 = 2;
+
+pub(super) struct Attributed {
+    lu: LuId,
+    inner: Box<dyn Backend>,
+    pub(super) recent_io: Arc<AtomicU8>,
+}
+
+impl Attributed {
+    pub(super) fn new(lu: LuId, inner: Box<dyn Backend>) -> Self {
+        Self { lu, inner, recent_io: Arc::new(AtomicU8::new(BUSY_TICKS)) }
+    }
+}
+
+// A default method would silently replace that of the wrapped back end.
+#[deny(clippy::missing_trait_methods)]
+impl Backend for Attributed {
+    fn submit(&self, shard: &ShardContext, op: Primitive, token: u64) -> Submitted {
+        // Store only once a tick, so that the shards share the cache line.
+        if self.recent_io.load(Relaxed) != BUSY_TICKS {
+            self.recent_io.store(BUSY_TICKS, Relaxed);
+        }
+        call_for(Some(self.lu), || self.inner.submit(shard, op, token))
+    }
+
+    fn read_needs_buffer(&self) -> bool {
+        self.inner.read_needs_buffer()
+    }
+
+    fn prepare_write(&self) -> Option<Preparation> {
+        self.inner.prepare_write()
+    }
+
+    fn announce_stall(&self) -> Option<Preparation> {
+        self.inner.announce_stall()
+    }
+
+    fn extents(&self, offset: u64, len: u64) -> BackendFuture<Vec<(u64, u64)>> {
+        Box::pin(with_lu(self.lu, self.inner.extents(offset, len)))
+    }
+
+    fn set_metadata(&self, key: &'static str, value: Option<&'static str>) -> BackendFuture<()> {
+        Box::pin(with_lu(self.lu, self.inner.set_metadata(key, value)))
+    }
+
+    fn resize(&self, capacity: u64) -> Option<Box<dyn Backend>> {
+        Some(Box::new(Self {
+            lu: self.lu,
+            inner: self.inner.resize(capacity)?,
+            recent_io: self.recent_io.clone(),
+        }))
+    }
+}

@@ -1,0 +1,74 @@
+/* Preloaded into lusd: while the file $QA_CRASH exists, some librbd calls crash the process.
+ *
+ * A write crashes if its data begins with one of the words below. Every query of extents crashes. */
+#define _GNU_SOURCE
+#include <dlfcn.h>
+#include <pthread.h>
+#include <rbd/librbd.h>
+#include <stdbool.h>
+#include <stdint.h>
+#include <stdlib.h>
+#include <string.h>
+#include <unistd.h>
+
+enum { THREAD_DELAY_US = 20000 };
+
+static volatile bool is_rados_stuck;
+
+static bool is_armed(void)
+{
+	return access(getenv("QA_CRASH"), F_OK) == 0;
+}
+
+static bool asks_for(const char *data, const char *word)
+{
+	return memcmp(data, word, strlen(word)) == 0 && is_armed();
+}
+
+static void *crash_later(void *null)
+{
+	usleep(THREAD_DELAY_US);
+	*(volatile char *)null = 0;
+	return NULL;
+}
+
+int rbd_aio_write(rbd_image_t image, uint64_t offset, size_t bytes, const char *data, rbd_completion_t completion)
+{
+	typeof(rbd_aio_write) *real = dlsym(RTLD_NEXT, "rbd_aio_write");
+	pthread_t thread;
+
+	if (asks_for(data, "crash-call"))
+		abort();
+	if (asks_for(data, "crash-thread"))
+		return -pthread_create(&thread, NULL, crash_later, NULL);
+	if (asks_for(data, "crash-rados")) {
+		is_rados_stuck = true;
+		abort();
+	}
+	if (asks_for(data, "crash-memory")) {
+		/* C++'s operator new, which throws std::bad_alloc. */
+		void *(*allocate)(size_t) = dlsym(RTLD_DEFAULT, "_Znwm");
+
+		allocate(SIZE_MAX / 4);
+	}
+	return real(image, offset, bytes, data, completion);
+}
+
+int rbd_diff_iterate2(rbd_image_t image, const char *since, uint64_t offset, uint64_t bytes, uint8_t with_parent, uint8_t whole,
+		      int (*callback)(uint64_t, size_t, int, void *), void *argument)
+{
+	typeof(rbd_diff_iterate2) *real = dlsym(RTLD_NEXT, "rbd_diff_iterate2");
+
+	if (is_armed())
+		abort();
+	return real(image, since, offset, bytes, with_parent, whole, callback, argument);
+}
+
+rados_write_op_t rados_create_write_op(void)
+{
+	typeof(rados_create_write_op) *real = dlsym(RTLD_NEXT, "rados_create_write_op");
+
+	while (is_rados_stuck)
+		pause();
+	return real();
+}
