@@ -11,7 +11,7 @@ use crate::map::key::Key;
 use crate::map::placement::EligibleDaemons;
 use crate::model::crash::{
     Activity, BLAMED_MAX, CRASH_LIFETIME, CRASHES_MAX, Crash, CrashState, EVIDENCE_MAX, Evidence,
-    FAST_ROUNDS, SEARCH_LIFETIME, SUSPECTS_MAX, SUSPENSION_MAX,
+    FAST_ROUNDS, SEARCH_LIFETIME, SUSPECTS_MAX, SUSPENDED_MAX, SUSPENSION_MAX,
 };
 use crate::model::flag::Flag;
 use crate::model::{BASE_WRITER, PlacementReason};
@@ -47,7 +47,13 @@ pub fn record(
     push_bounded(&mut state.crashes, crash.clone(), CRASHES_MAX);
     let blamed = if crash.is_searched { narrow(&mut state, evidence) } else { evidence.lu.map(lu_id) };
     let (mut draft, mut message) = (Draft::new(map, origin), format!("lus.{daemon} crashed"));
-    if let Some(lu) = blamed.and_then(|lu| map.lu(&lu))
+    // Every daemon runs a task for each LU. A suspension would not end the crashes of one that is only on standby.
+    let is_involved = |lu: &LuId| {
+        map.placement(lu).is_some_and(|at| at.owner == *daemon)
+            || evidence.lus.iter().any(|(id, _)| lu_id(*id) == *lu)
+    };
+    if let Some(lu) = blamed.filter(is_involved).and_then(|lu| map.lu(&lu))
+        && map.suspended().count() < SUSPENDED_MAX
         && blame(&mut draft, &mut state, &lu.id, crash, &evidence.version)
     {
         message = format!("{message}; {} is suspended", lu.name());
@@ -72,6 +78,12 @@ fn narrow(state: &mut CrashState, evidence: &Evidence) -> Option<LuId> {
         evidence.batch.iter().copied().map(lu_id).filter(|lu| active.contains(lu)).collect();
     let failed = batch.first().copied().filter(|_| evidence.is_trial && state.may_search());
     let known = if batch.is_empty() { active & &state.suspects } else { batch };
+    for (lu, blame) in &mut state.blamed {
+        let has_passed = open.contains(lu) && !evidence.batch.contains(&lu.0.as_u128());
+        if has_passed && !blame.is_suspended && blame.is_searched() {
+            blame.crashes.clear();
+        }
+    }
     if known.is_empty() {
         // The daemon has crashed without the waiting LUs, which voids their trials.
         state.blamed.retain(|lu, blame| blame.is_suspended || !blame.is_searched() || !waiting.contains(lu));
@@ -126,8 +138,8 @@ fn blame(draft: &mut Draft<'_>, state: &mut CrashState, lu: &LuId, crash: Crash,
     true
 }
 
-/// Forgets old crashes, and ends the suspensions of the LUs on `daemon` that are due, or that `version` has not crashed
-/// on. Without a version, it ends them all.
+/// Forgets old crashes, and ends the suspensions that are due. An LU on `daemon` also returns if `version` has not
+/// crashed on it, or is `None`.
 ///
 /// # Errors
 /// [`Refusal::TooOld`].
@@ -139,9 +151,9 @@ pub fn expire(
 ) -> Result<Change, Refusal> {
     let (mut state, mut names) = (current(map, origin.when), Vec::new());
     for (lu, blame) in state.blamed.iter_mut().filter(|(_, blame)| blame.is_suspended) {
-        let is_due = blame.changed.distance(origin.when) >= blame.suspension()
-            || !blame.versions.iter().any(|crashed| Some(crashed.as_str()) == version);
-        if is_due && map.placement(lu).is_some_and(|at| at.owner == *daemon) {
+        let is_due = blame.changed.distance(origin.when) >= blame.suspension();
+        let is_untried = !blame.versions.iter().any(|crashed| Some(crashed.as_str()) == version);
+        if is_due || is_untried && map.placement(lu).is_some_and(|at| at.owner == *daemon) {
             (blame.is_suspended, blame.changed) = (false, origin.when);
             names.extend(map.lu(lu).map(|lu| lu.name().to_string()));
         }

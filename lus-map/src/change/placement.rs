@@ -209,7 +209,7 @@ pub fn rebalance(map: &LusMap, origin: &Origin) -> Result<Change, Refusal> {
     let settled = |id: &DaemonId| map.daemon(id).is_some_and(|daemon| is_stable(map, daemon, origin));
     let moves = map.placements().filter_map(|placement| {
         let wanted = misplaced(map, placement, &takers)?;
-        settled(wanted).then_some((placement, wanted))
+        (settled(wanted) && !map.bars_failback(wanted, &placement.lu)).then_some((placement, wanted))
     });
     let mut draft = Draft::new(map, origin);
     for (placement, wanted) in moves.take(REBALANCED_PER_STEP_MAX) {

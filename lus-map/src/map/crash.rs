@@ -56,6 +56,13 @@ impl LusMap {
             || is_affected && (state.suspects.contains(lu) || state.deferred.contains(lu))
     }
 
+    /// Whether the rebalancer must keep the LU away from `daemon`, which has crashed on it or would delay it.
+    pub(crate) fn bars_failback(&self, daemon: &DaemonId, lu: &LuId) -> bool {
+        let blame = self.crash_state().and_then(|state| state.blamed.get(lu));
+        blame.is_some_and(|blame| blame.crashes.iter().any(|crash| crash.daemon.id == *daemon))
+            || self.needs_batch(daemon, lu)
+    }
+
     /// How long a daemon serves its other LUs before it opens a batch. A crash within twice that time points to the batch.
     pub fn batch_interval(&self) -> Duration {
         if self.crash_state().is_some_and(|state| state.rounds > FAST_ROUNDS) {

@@ -29,6 +29,8 @@ pub(crate) const EVIDENCE_MAX: usize = 4;
 /// Maximum number of suspects, and of deferred LUs.
 pub(crate) const SUSPECTS_MAX: usize = 4096;
 
+/// No further LU is blamed while this many are suspended, because the fault is then probably in code that all LUs use.
+pub(crate) const SUSPENDED_MAX: usize = 8;
 /// Searches pause while they have suspended this many LUs, because the cause is then probably no LU.
 pub(crate) const FOUND_MAX: usize = 4;
 /// After this many crashes, a search assumes that the crash comes late, or from an idle LU. After twice as many, it

@@ -164,7 +164,7 @@ fn node_that_crashes_on_every_lu_gets_none_suspended() {
     for bug in [IN_CALL, ON_THREAD] {
         simulate(async {
             let world = suffer(2, Bug { lus: &[0, 1, 2, 3, 4, 5, 6, 7], node: Some(0), ..bug }, 240).await;
-            assert!(crashes(&world) >= 3);
+            assert!(crashes(&world) >= 2);
             assert_suspended(&world, &[]);
         });
     }
