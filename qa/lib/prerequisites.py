@@ -54,6 +54,7 @@ EXTRA: dict[str, tuple[Group, ...]] = {
     "revocation": (_REST_API,),
     "withdrawn-keys": ({"openssl": "openssl"},),
     "rpm": (*_SYSTEM, _named("rpmlint")),
+    "second-copies": (packages.MIRROR,),
     "site": (packages.MIRROR,),
     "stretch": ({"nftables": "nft"},),
     "two-daemons": (packages.BUILD,),

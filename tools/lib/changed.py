@@ -16,13 +16,13 @@ PATHS = ("qa floating-portals", "qa host-paths", "qa partitions")
 OWNERSHIP = (
     *("whole simulation", "suite thrash", "suite multipath", "suite durability", "suite smoke", "suite admin-model"),
     *("qa two-daemons", "qa restart", "qa many-lus", "qa hung-data-pool", "qa full-osd", "qa images", "qa keys", "qa cephx-caps", "qa revocation", *PATHS),
-    *("qa group-snapshots", "qa snapshot-retention", "suite failover", "suite stale-write", "suite upgrade"),
+    *("qa group-snapshots", "qa snapshot-retention", "qa second-copies", "suite failover", "suite stale-write", "suite upgrade"),
 )
 STALE_WRITES = ("whole simulation", "suite stale-write", "suite nvme", "suite boot", "suite upgrade", "qa paused-host", "qa slow-path", "qa refused-write")
 NATIVE = ("qa native-*", "suite clients", "suite thrash", "suite admin-model")
 PACKAGES = ("qa packages", "qa rpm", "qa ansible")
 MONITORING = ("qa daemon", "qa health*", "qa report")
-ADMIN = ("qa cli", "qa manual", "suite admin-model", "qa address-rules", "qa group-snapshots", "qa snapshot-retention")
+ADMIN = ("qa cli", "qa manual", "suite admin-model", "qa address-rules", "qa group-snapshots", "qa snapshot-retention", "qa second-copies")
 LUS_COMMAND = (*ADMIN, *MONITORING, "qa api", "qa map-backup", "qa released", "qa cephx-caps", "qa site", "qa two-daemons", "suite auth", *PATHS)
 
 # The first row with a matching pattern decides. `*` also matches `/`. A file that no row matches selects every step.

@@ -130,6 +130,8 @@ pub enum SnapshotStep {
 /// Begins the reason in [`MemberOutcome::Failed`] if the snapshot has readers. A leader of version 0.3 could not decode
 /// another variant.
 pub const BEING_READ: &str = "waiting for a reader: ";
+/// Begins that reason if the snapshot must stay for rbd-mirror. An older leader takes it for [`BEING_READ`].
+pub const BEING_MIRRORED: &str = "waiting for a reader: the disk is mirrored";
 
 /// The outcome of a [`SnapshotStep`] for one member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -21,6 +21,7 @@ pub fn assemble(map: &LusMap, seen: &Observations, now: Timestamp) -> Vec<Health
         paths::one_path(map, &seen.logins, now),
         images::primary_twice(map, &seen.primary_twice),
         images::mirrored_clones(map, &seen.mirrored_clones),
+        images::resyncs(map, &seen.resyncs),
         interrupted(map, &seen.silent_commands),
         daemon_down(map),
         daemon_flapping(map, now),

@@ -182,7 +182,7 @@ codes! {
         "a lus command died while it was changing a disk", "repeat the command, or abandon the operation: lus lu op clear LU";
     LuQuarantined "LUS_LU_QUARANTINED" Err, "1 logical unit is quarantined", "{} logical units are quarantined",
         "an image cannot be opened safely: a pool or parent image that it needs was deleted, it has an unsafe \
-         librbd option, a snapshot rollback is unfinished, or opening it hangs; other disks are not affected", "run the command shown by lus health \
+         librbd option, a rollback, an import or a migration's preparation is unfinished, another client's persistent cache has writes for it, or opening it hangs; other disks are not affected", "run the command shown by lus health \
          detail, or remove the logical unit: lus lu rm LU";
     LuSuspect "LUS_LU_SUSPECT" Warn, "1 logical unit has hung a daemon", "{} logical units have hung daemons",
         "a daemon hung while opening an image, and the image has not been opened since; the disk may be quarantined \
@@ -202,6 +202,9 @@ codes! {
     MirrorClone "LUS_MIRROR_CLONE" Warn, "1 mirrored disk is a clone", "{} mirrored disks are clones",
         "a cloned image is mirrored, and its copy at the other site may lack data from the parent image", "disable mirroring of the clone, \
          flatten it, and enable mirroring again; see doc/site.md";
+    MirrorResync "LUS_MIRROR_RESYNC" Warn, "1 mirrored disk needs a resync", "{} mirrored disks need a resync",
+        "a mirrored disk was rolled back, shrunk or flattened, or lost a snapshot that rbd-mirror needed, so its copy may have \
+         wrong data", "follow the section 'Resync a copy' in doc/site.md, whose last step clears this warning";
     ImageTwice "LUS_IMAGE_TWICE" Warn, "1 image is primary at two sites", "{} images are primary at two sites",
         "a mirrored image is primary at both sites: after a forced promotion, both sites serve the disk and their \
          data diverges; it is only a warning because it also appears for up to a minute after a planned switchover", "serve the disk at one site only; see the section 'Site A is there again' in doc/site.md";
@@ -257,11 +260,15 @@ codes! {
         "a scheduled snapshot is overdue by its interval, but at least 30 seconds and at most 10 minutes", "fix the cause that lus health detail \
          names, or remove the schedule with lus lu schedule rm";
     ScheduleRetention "LUS_SCHEDULE_RETENTION" Warn, "1 schedule cannot remove old snapshots", "{} schedules cannot remove old snapshots",
-        "a schedule repeatedly fails to remove a snapshot that has expired and has no clones, or has long waited for a reader or a hold", "fix the cause \
-         that lus health detail names: let the reader finish, or release the hold. If no backup needs it, remove the snapshot with lus lu snap rm or lus lu group snap rm";
+        "a schedule repeatedly fails to remove a snapshot that has expired and has no clones, or has long waited for a reader, a hold or rbd-mirror", "fix the cause \
+         that lus health detail names: let the reader finish, repair mirroring, or release the hold. If no backup needs it, remove the snapshot with lus lu snap rm or lus lu group snap rm";
+    SnapshotRefused "LUS_SNAPSHOT_REFUSED" Warn, "1 disk has refused a snapshot", "{} disks have refused snapshots",
+        "a snapshot failed because earlier writes did not complete within 30 seconds; if it was a mirror snapshot, the copy at the \
+         other site is falling behind", "raise or remove the image's rbd_qos_* limits, or repair the slow pool; the warning ends \
+         with the disk's next snapshot, or after a day";
     SnapshotLeftover "LUS_SNAPSHOT_LEFTOVER" Warn, "1 incomplete snapshot cannot be removed", "{} incomplete snapshots cannot be removed",
         "a group snapshot or scheduled snapshot was interrupted while it was created or removed, and the leader cannot clean it up", "put its \
-         disks back into service and flatten its clones, or remove it with lus lu group snap rm";
+         disks back into service, flatten its clones and let mirroring catch up, or remove it with lus lu group snap rm";
     LunHigh "LUS_LUN_HIGH" Warn, "1 target is near the Windows LUN limit", "{} targets are near the Windows LUN limit",
         "the LUNs of a target are approaching 254, the highest that Windows supports", "use another target, or log hosts out so that old LUNs can be reused";
     LunUnscanned "LUS_LUN_UNSCANNED" Warn, "1 reused LUN has not been scanned", "{} reused LUNs have not been scanned",

@@ -1,8 +1,9 @@
 //! Health checks for the LUs' images: their locks, their pools and their mirroring.
 
+use crate::advice::printable;
 use crate::command;
 use crate::health::code::Code;
-use crate::health::{Detail, HealthCheck, LuStatus, Observations, SERVE_GRACE, Startup, Subject};
+use crate::health::{Detail, HealthCheck, LuStatus, Observations, Resync, SERVE_GRACE, Startup, Subject};
 use crate::map::LusMap;
 use crate::value::id::{LuId, LuName};
 use crate::value::time::Timestamp;
@@ -98,6 +99,20 @@ pub(super) fn mirrored_clones(map: &LusMap, lus: &[LuId]) -> Option<HealthCheck>
             "{name} is a clone, so its copy at the other site may be incomplete; to send a full copy: {remedy}"
         )
     })
+}
+
+pub(super) fn resyncs(map: &LusMap, resyncs: &[Resync]) -> Option<HealthCheck> {
+    let mut detail = Vec::from_iter(resyncs.iter().filter_map(|resync| {
+        let (name, cause) = (map.lu(&resync.lu)?.name(), printable(&resync.cause));
+        let problem = match resync.is_copy {
+            true => format!("it may have wrong data, because it was copied after {cause} at the other site; check or resync it"),
+            false => format!("its copy at the other site may have wrong data after {cause}; resync it"),
+        };
+        let clear = command!("rbd image-meta remove {} lus_resync", name);
+        Some(Detail::new(Subject::Lu(resync.lu), format!("{name}: {problem} by doc/site.md, and only then run: {clear}")))
+    }));
+    detail.sort_unstable_by(|one, other| one.text.cmp(&other.text));
+    HealthCheck::from_details(Code::MirrorResync, detail)
 }
 
 /// Builds a check with one line for each of `lus`, in alphabetical order.

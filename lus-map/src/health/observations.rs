@@ -29,10 +29,23 @@ pub struct Observations {
     pub primary_twice: Vec<LuId>,
     /// LUs whose image is a mirrored clone.
     pub mirrored_clones: Vec<LuId>,
+    /// LUs whose image may differ between the sites.
+    pub resyncs: Vec<Resync>,
     /// The status of each LU's image and lock.
     pub lus: Vec<LuStatus>,
     /// The daemons' own health reports, and the daemons that did not respond.
     pub daemons: DaemonReports,
+}
+
+/// A mirrored image with a change that rbd-mirror may have copied wrongly.
+#[derive(Debug, Clone)]
+pub struct Resync {
+    /// The LU.
+    pub lu: LuId,
+    /// The change, such as "a rollback".
+    pub cause: String,
+    /// True if the change was made at another site, so that the image here is the copy.
+    pub is_copy: bool,
 }
 
 /// A pool that a daemon needs but that its cephx caps do not cover.

@@ -23,6 +23,7 @@ mod commit;
 mod confirm;
 mod error;
 mod event_archive;
+mod hazard;
 mod lease;
 mod logins;
 #[cfg(any(test, feature = "memory"))]
@@ -48,6 +49,7 @@ pub use commit::{Commit, Committed, NotifyOutcome, PendingNotify, Updated};
 pub use confirm::DeferredConfirmation;
 pub use error::StoreError;
 pub use event_archive::ARCHIVED_MAX;
+pub use hazard::describe_hazard;
 pub use lease::{Acquisition, LeaseSnapshot, Renewal};
 pub use logins::LoginStore;
 pub use objects::{

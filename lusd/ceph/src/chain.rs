@@ -2,7 +2,10 @@
 //!
 //! librbd reads the header and the object map of a parent once, when it opens the clone. If the chain changes later, the open clone is stale.
 
-use crate::{Cluster, Error, ImageHeader, MigrationState, ParentLink, Pool, Result, SnapshotKind};
+use crate::{
+    Cluster, Error, Features, ImageHeader, ImageLocation, MigrationState, ParentLink, Pool, Result,
+    SnapshotKind,
+};
 
 /// Longest chain of parents that is followed. Longer chains, and loops in corrupt headers, are errors.
 const DEPTH_MAX: usize = 256;
@@ -41,6 +44,51 @@ pub enum Missing {
     Image(String),
 }
 
+/// A state in which librbd cannot serve an image safely, and does not refuse it either.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Hazard {
+    /// The data of `rbd migration prepare --import-only` is not copied yet. `rbd_diff_iterate2` then crashes (Ceph tracker
+    /// 53786), and a source file that hangs blocks all images of the client.
+    Import {
+        /// The pool and name of the ancestor that is being imported, or `None` for the image itself.
+        ancestor: Option<String>,
+    },
+    /// The image is a migration's destination that is still being prepared. `rbd_open` polls until that ends, which an
+    /// interrupted preparation never does.
+    Unprepared,
+    /// Another client's persistent write log may hold acknowledged writes. librbd ignores that without its plugin, and a
+    /// later flush of the log would overwrite newer data.
+    DirtyCache,
+}
+
+impl Hazard {
+    fn of(header: &ImageHeader) -> Option<Self> {
+        match &header.migration {
+            Some(it) if it.is_destination && it.state == MigrationState::Preparing => Some(Self::Unprepared),
+            _ if is_importing(header) => Some(Self::Import { ancestor: None }),
+            _ => header.features.contains(Features::DIRTY_CACHE).then_some(Self::DirtyCache),
+        }
+    }
+}
+
+fn is_importing(header: &ImageHeader) -> bool {
+    header
+        .migration
+        .as_ref()
+        .is_some_and(|it| it.is_destination && it.pool_id < 0 && it.state != MigrationState::Executed)
+}
+
+/// An image's name with its pool and namespace. The ID stands for a name that cannot be read.
+async fn full_name(pool: &Pool, image_id: &str) -> String {
+    let found = pool.find_images(&[image_id.to_owned()]).await.unwrap_or_default();
+    let name = match found.first() {
+        Some(ImageLocation::Named(name) | ImageLocation::Trash { name, .. }) => name,
+        _ => image_id,
+    };
+    Vec::from_iter([pool.name(), pool.namespace(), name].into_iter().filter(|part| !part.is_empty()))
+        .join("/")
+}
+
 /// An image with everything that it depends on.
 #[derive(Clone, Debug)]
 pub struct Chain {
@@ -54,6 +102,8 @@ pub struct Chain {
     pub pools: Vec<UsedPool>,
     /// The first dependency that was found missing. If set, the other fields are incomplete.
     pub missing: Option<Missing>,
+    /// Why the image must not be served, although it is complete.
+    pub hazard: Option<Hazard>,
 }
 
 /// The reason why the walk through an image's parents stopped early.
@@ -112,6 +162,9 @@ impl Chain {
             let pool = self.use_pool(cluster, used).await?;
             let read = pool.read_header(&image_id, &[], link.as_ref().map(|link| link.snapshot_id)).await;
             let (next, snapshot) = read.map_err(|error| Stop::of(error, Missing::Image(image_id.clone())))?;
+            if self.hazard.is_none() && is_importing(&next) {
+                self.hazard = Some(Hazard::Import { ancestor: Some(full_name(&pool, &image_id).await) });
+            }
             parent = match (link, snapshot) {
                 (None, _) => next.head_parent().cloned(),
                 (Some(_), None) => return Err(Stop::Missing(Missing::Image(image_id))),
@@ -145,8 +198,10 @@ impl Pool {
     }
 
     async fn read_chain(&self, image_id: &str, metadata: &[&str]) -> Result<Chain> {
+        let header = self.image_header(image_id, metadata).await?;
         let mut chain = Chain {
-            header: self.image_header(image_id, metadata).await?,
+            hazard: Hazard::of(&header),
+            header,
             ancestors: Vec::new(),
             parent_is_trashed: false,
             pools: vec![UsedPool { id: self.id(), namespace: self.namespace().to_owned(), writable: true }],

@@ -29,6 +29,8 @@ const KEYS: [&str; 9] = [
 ];
 /// First version of a snapshot's encoding that has no embedded parent (Ceph 14).
 const SNAPSHOT_VERSION: u8 = 8;
+/// `RBD_FLAG_OBJECT_MAP_INVALID`.
+const OBJECT_MAP_INVALID: u64 = 1;
 
 /// The fields of an image's header.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -98,6 +100,10 @@ pub struct SnapshotEntry {
     pub uses_parent: bool,
     /// Whether the snapshot has clones or is protected. True if the header does not say.
     pub is_in_use: bool,
+    /// False if the snapshot's object map is marked as invalid, or the header does not say.
+    pub has_valid_object_map: bool,
+    /// For a mirror snapshot, the UUIDs of the peers that still need it.
+    pub mirror_peers: Vec<String>,
 }
 
 /// A cursor over Ceph's little-endian encoding.
@@ -148,6 +154,11 @@ impl ParentLink {
 }
 
 impl SnapshotEntry {
+    /// Whether this is the user snapshot `name`.
+    pub fn is_named(&self, name: &str) -> bool {
+        self.name == name && matches!(self.kind, SnapshotKind::User | SnapshotKind::Unknown)
+    }
+
     /// Whether the snapshot's removal was interrupted, or is still running. librbd moves a snapshot to the image's
     /// trash first, and leaves it there if the client dies.
     pub fn is_half_removed(&self) -> bool {
@@ -158,16 +169,32 @@ impl SnapshotEntry {
         let (_, compatible, mut body) = Decoder(raw).versioned()?;
         let (id, name) = (body.u64()?, body.string()?);
         if compatible < SNAPSHOT_VERSION {
-            return Some(Self { id, name, kind: SnapshotKind::Unknown, uses_parent: true, is_in_use: true });
+            return Some(Self {
+                id,
+                name,
+                kind: SnapshotKind::Unknown,
+                uses_parent: true,
+                is_in_use: true,
+                has_valid_object_map: false,
+                mirror_peers: Vec::new(),
+            });
         }
-        let (_size, protection, _flags) = (body.u64()?, body.byte()?, body.u64()?);
-        let kind = match u32::from_le_bytes(body.versioned()?.2.array()?) {
+        let (_size, protection, flags) = (body.u64()?, body.byte()?, body.u64()?);
+        let (_, _, mut namespace) = body.versioned()?;
+        let kind = match u32::from_le_bytes(namespace.array()?) {
             0 => SnapshotKind::User,
             1 => SnapshotKind::Group,
             2 => SnapshotKind::Trashed,
             3 => SnapshotKind::Mirror,
             _ => SnapshotKind::Unknown,
         };
+        let mut mirror_peers = Vec::new();
+        if kind == SnapshotKind::Mirror {
+            let (_state, _complete) = (namespace.byte()?, namespace.byte()?);
+            for _ in 0..u32::from_le_bytes(namespace.array()?) {
+                mirror_peers.push(namespace.string()?);
+            }
+        }
         let (_timestamp, children) = (body.u64()?, u32::from_le_bytes(body.array()?));
         Some(Self {
             id,
@@ -175,6 +202,8 @@ impl SnapshotEntry {
             kind,
             uses_parent: body.byte()? != 0,
             is_in_use: protection != 0 || children > 0,
+            has_valid_object_map: flags & OBJECT_MAP_INVALID == 0,
+            mirror_peers,
         })
     }
 }
@@ -348,7 +377,8 @@ mod tests {
     #[test]
     fn snapshot_entry_is_decoded_unless_truncated() {
         let entry = |kind: u32, overlap: &[u8]| {
-            let namespace = versioned(1, &[&kind.to_le_bytes(), b"more"]);
+            let namespace =
+                versioned(1, &[&kind.to_le_bytes(), &[0, 1, 1, 0, 0, 0], &sized(b"peer"), b"more"]);
             versioned(8, &[&[0; 8], &sized(b"monday"), &[0; 17], &namespace, &[0; 12], overlap])
         };
         let read = |raw: &[u8]| SnapshotEntry::decode(raw).map(|it| (it.name, it.kind, it.uses_parent));
@@ -356,6 +386,7 @@ mod tests {
         assert_eq!(read(&entry(2, &[1; 9])), Some(("monday".into(), SnapshotKind::Trashed, true)));
         assert_eq!(read(&entry(9, &[0])), Some(("monday".into(), SnapshotKind::Unknown, false)));
         let raw = entry(3, &[0]);
+        assert_eq!(SnapshotEntry::decode(&raw).unwrap().mirror_peers, ["peer"]);
         for len in 0..raw.len() {
             assert_eq!(read(&raw[..len]), None, "{len}");
         }

@@ -47,6 +47,8 @@ pub enum OpenMode {
 enum OpenBy {
     Name,
     Id,
+    /// By id, for an LU's owner.
+    IdToServe,
 }
 
 /// The common signature of the four `rbd_open*` functions.
@@ -71,7 +73,7 @@ pub(crate) struct Inner {
     /// True from a quiesce until its end.
     is_taking_snapshot: AtomicBool,
     update_watch: OnceLock<UpdateWatch>,
-    pub(crate) quiesce_watch: OnceLock<Arc<QuiesceWatch>>,
+    pub(crate) quiesce_watch: Option<Arc<QuiesceWatch>>,
     pub(crate) unsubmitted: Unsubmitted,
     name: String,
     id: String,
@@ -229,7 +231,7 @@ impl Inner {
             header_changes: AtomicU64::new(0),
             is_taking_snapshot: AtomicBool::new(false),
             update_watch: OnceLock::new(),
-            quiesce_watch: OnceLock::new(),
+            quiesce_watch: None,
             unsubmitted: Unsubmitted::default(),
             name,
             id,
@@ -290,7 +292,7 @@ impl Image {
         id: &str,
         pool_options: impl Future<Output = Result<ImageOptions>>,
     ) -> Result<Image> {
-        let image = Self::open_as(pool, id, OpenBy::Id, OpenMode::ReadWrite).await?;
+        let image = Self::open_as(pool, id, OpenBy::IdToServe, OpenMode::ReadWrite).await?;
         let header = pool.image_header(id, &[]).await?;
         image.with_options(&pool_options.await?.with_overrides(&header))
     }
@@ -329,8 +331,10 @@ impl Image {
         let (open, op): (Open, _) = match (handle, writes) {
             (OpenBy::Name, true) => (sys::rbd_open, "rbd_open"),
             (OpenBy::Name, false) => (sys::rbd_open_read_only, "rbd_open_read_only"),
-            (OpenBy::Id, true) => (sys::rbd_open_by_id, "rbd_open_by_id"),
-            (OpenBy::Id, false) => (sys::rbd_open_by_id_read_only, "rbd_open_by_id_read_only"),
+            (OpenBy::Id | OpenBy::IdToServe, true) => (sys::rbd_open_by_id, "rbd_open_by_id"),
+            (OpenBy::Id | OpenBy::IdToServe, false) => {
+                (sys::rbd_open_by_id_read_only, "rbd_open_by_id_read_only")
+            }
         };
         // SAFETY: the ioctx and the output pointer are valid, the name is NUL-terminated, and the snapshot name may be
         // null.
@@ -338,6 +342,9 @@ impl Image {
         check(op, &name, rc)?;
         // From here on dropping `inner` closes the handle.
         let mut inner = Inner::new(raw, name, String::new(), mode, Some(pool));
+        if matches!(handle, OpenBy::IdToServe) {
+            QuiesceWatch::register(&mut inner)?;
+        }
         inner.id = read_id(&inner)?;
         inner.layout = read_layout(&inner)?;
         // SAFETY: live handle.
@@ -602,7 +609,8 @@ impl Image {
     /// waits 30 s for a dead holder and then fences it; to avoid the wait, fence the holder and [break the
     /// lock](Pool::break_lock) first.
     ///
-    /// From then on, a snapshot by any client first waits for the writes that this handle has submitted.
+    /// From then on, a snapshot by any client first waits for the writes that this handle has submitted, if the handle
+    /// comes from [`open_with_pool_options`](Self::open_with_pool_options).
     ///
     /// # Errors
     /// EROFS if another client holds the lock, EACCES without the caps to blocklist, ESHUTDOWN if this client is
@@ -614,7 +622,10 @@ impl Image {
             check("rbd_lock_acquire", &inner.name, rc).map(drop)
         })
         .await?;
-        QuiesceWatch::register(&self.inner)
+        if let Some(watch) = &self.inner.quiesce_watch {
+            watch.enable_flush(&self.inner);
+        }
+        Ok(())
     }
 
     /// Releases the exclusive lock after in-flight writes have completed.

@@ -1,6 +1,6 @@
 //! Reads the stored object map of an image.
 
-use crate::{Error, Pool, ReadOp, Result};
+use crate::{Error, Pool, ReadOp, Result, WriteOp};
 
 /// Size of the object map's header, which precedes the states: the header length, the encoding version and length, and
 /// the object count.
@@ -12,6 +12,10 @@ const HEADER_START: [u8; 10] = [14, 0, 0, 0, 1, 1, 8, 0, 0, 0];
 pub(crate) const STATES_PER_BYTE: u64 = 4;
 /// Number of object map bytes read at a time.
 pub(crate) const MAP_CHUNK: u64 = 64 << 10;
+/// The state of an object that has changed since the last snapshot.
+const OBJECT_EXISTS: u8 = 1;
+/// The state of an object that exists and has not changed since the last snapshot.
+const OBJECT_EXISTS_CLEAN: u8 = 3;
 
 /// Returns the numbers of the objects that `states` marks as existing. `states` starts at object number `first`.
 pub(crate) fn listed(states: &[u8], first: u64) -> impl Iterator<Item = u64> {
@@ -21,6 +25,37 @@ pub(crate) fn listed(states: &[u8], first: u64) -> impl Iterator<Item = u64> {
 }
 
 impl Pool {
+    /// The number of states in the object map `map`, or 0 if that does not exist.
+    async fn object_map_len(&self, map: &str) -> Result<u64> {
+        let header = match self.read(map, ReadOp::new().read(0, MAP_HEADER_BYTES as usize)).await {
+            Err(error) if error.is_not_found() => return Ok(0),
+            reply => reply?.data,
+        };
+        let stored = header.strip_prefix(&HEADER_START).and_then(|count| count.try_into().ok());
+        stored
+            .map(u64::from_le_bytes)
+            .ok_or_else(|| Error::Malformed { object: map.to_owned(), what: "object map" })
+    }
+
+    /// Marks all existing objects of an image as changed since its last snapshot, so that fast-diff reports them. The
+    /// caller must hold the exclusive lock, and close the image afterwards: librbd's copy of the map is not updated.
+    ///
+    /// # Errors
+    /// Any RADOS error; [`Error::Malformed`] for an unknown encoding.
+    pub async fn mark_objects_changed(&self, image_id: &str) -> Result<()> {
+        let map = format!("rbd_object_map.{image_id}");
+        let (objects, step) = (self.object_map_len(&map).await?, MAP_CHUNK * STATES_PER_BYTE);
+        for start in (0..objects).step_by(step as usize) {
+            let end = objects.min(start + step);
+            // The range, the new state, and an optional state to which the update is limited.
+            let input =
+                [&start.to_le_bytes()[..], &end.to_le_bytes(), &[OBJECT_EXISTS, 1, OBJECT_EXISTS_CLEAN]]
+                    .concat();
+            self.write(&map, WriteOp::new().exec(c"rbd", c"object_map_update", input)).await?;
+        }
+        Ok(())
+    }
+
     /// Passes to `found` each of an image's first `objects` objects that its object map marks as existing. A missing map
     /// marks none.
     ///
@@ -33,14 +68,8 @@ impl Pool {
         mut found: impl FnMut(u64),
     ) -> Result<()> {
         let map = format!("rbd_object_map.{image_id}");
-        let header = match self.read(&map, ReadOp::new().read(0, MAP_HEADER_BYTES as usize)).await {
-            Err(error) if error.is_not_found() => return Ok(()),
-            reply => reply?.data,
-        };
-        let stored = header.strip_prefix(&HEADER_START).and_then(|count| count.try_into().ok());
-        let stored = stored.ok_or_else(|| Error::Malformed { object: map.clone(), what: "object map" })?;
         // Checksums follow the states, and an interrupted resize leaves a map of another size than the image.
-        let objects = objects.min(u64::from_le_bytes(stored));
+        let objects = objects.min(self.object_map_len(&map).await?);
         for at in (0..objects.div_ceil(STATES_PER_BYTE)).step_by(MAP_CHUNK as usize) {
             let states =
                 self.read(&map, ReadOp::new().read(MAP_HEADER_BYTES + at, MAP_CHUNK as usize)).await?.data;

@@ -14,9 +14,9 @@ use lusd_ceph_sys as sys;
 
 use crate::error::check;
 use crate::image::Inner;
-use crate::{Result, reaper};
+use crate::{Image, Result, reaper};
 
-/// How long a snapshot waits for earlier writes before it fails with ETIMEDOUT. Hosts time their commands out after
+/// How long a snapshot waits for earlier writes before it fails with EBUSY. Hosts time their commands out after
 /// the same time. librbd itself gives up after 50 s.
 const SNAPSHOT_FLUSH_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -29,11 +29,14 @@ const UNQUIESCE_TIMER: Duration = Duration::from_secs(9);
 /// The watch is never unregistered. `rbd_quiesce_unwatch` hangs if it is called during a quiesce, because it waits for
 /// an unquiesce that librbd does not deliver without a watcher. `rbd_close` waits for a running quiesce instead.
 pub(crate) struct QuiesceWatch {
-    image: Weak<Inner>,
+    /// Set once the image has taken the exclusive lock. It has no writes before that, and a flush would request the lock.
+    image: OnceLock<Weak<Inner>>,
     raw: sys::rbd_image_t,
     handle: OnceLock<u64>,
     /// When the last quiesce was answered.
     quiesced: Mutex<Instant>,
+    /// Whether the last quiesce has failed.
+    refused: tokio::sync::watch::Sender<bool>,
 }
 
 // SAFETY: librbd image handles are thread-safe.
@@ -42,18 +45,18 @@ unsafe impl Send for QuiesceWatch {}
 unsafe impl Sync for QuiesceWatch {}
 
 impl QuiesceWatch {
-    /// Registers the watch, unless the image has one. The image must have taken the exclusive lock explicitly, or librbd
-    /// would request the lock for the flush.
-    pub(crate) fn register(inner: &Arc<Inner>) -> Result<()> {
+    /// Registers the watch. Call this directly after `rbd_open`: librbd aborts the process at the end of a quiesce that
+    /// began before the image had a watcher (`QuiesceWatchers::notify`). Its API allows no earlier registration, so a
+    /// quiesce that arrives just as the open completes still has that effect.
+    pub(crate) fn register(inner: &mut Inner) -> Result<()> {
         let watch = Arc::new(Self {
-            image: Arc::downgrade(inner),
+            image: OnceLock::new(),
             raw: inner.raw(),
             handle: OnceLock::new(),
             quiesced: Mutex::new(Instant::now()),
+            refused: tokio::sync::watch::Sender::new(false),
         });
-        if inner.quiesce_watch.set(watch.clone()).is_err() {
-            return Ok(());
-        }
+        inner.quiesce_watch = Some(watch.clone());
         let (arg, mut handle) = (Arc::as_ptr(&watch).cast_mut().cast(), 0);
         // SAFETY: the handle is live, the callbacks match the type behind `arg`, and the image keeps `arg` alive until it
         // is closed.
@@ -62,6 +65,23 @@ impl QuiesceWatch {
         };
         watch.handle.get_or_init(|| handle);
         check("rbd_quiesce_watch", inner.name(), rc).map(drop)
+    }
+
+    /// Makes later snapshots wait for the writes of `inner`, which has taken the exclusive lock explicitly.
+    pub(crate) fn enable_flush(&self, inner: &Arc<Inner>) {
+        self.image.get_or_init(|| Arc::downgrade(inner));
+    }
+
+    fn locked_image(&self) -> Option<Arc<Inner>> {
+        self.image.get()?.upgrade()
+    }
+}
+
+impl Image {
+    /// Tells after each snapshot, whichever client has requested it, whether this handle has refused it. `None` unless it comes
+    /// from [`Image::open_with_pool_options`].
+    pub fn snapshot_refusals(&self) -> Option<tokio::sync::watch::Receiver<bool>> {
+        Some(self.inner.quiesce_watch.as_ref()?.refused.subscribe())
     }
 }
 
@@ -74,12 +94,13 @@ extern "C" fn on_quiesce(arg: *mut c_void) {
     };
     reaper::run(move || {
         // Each operation in flight holds the image, so one that is being closed has none.
-        let image = watch.image.upgrade();
+        let image = watch.locked_image();
         let result = image.as_ref().map_or(0, |image| {
             image.note_snapshot(true);
             flush(image)
         });
         *watch.quiesced.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
+        watch.refused.send_replace(result != 0);
         // SAFETY: `rbd_close` does not return before this call, and librbd expects exactly one for each quiesce.
         unsafe { sys::rbd_quiesce_complete(watch.raw, *watch.handle.wait(), result) };
     });
@@ -90,7 +111,7 @@ extern "C" fn on_unquiesce(arg: *mut c_void) {
     // SAFETY: `arg` lives until `rbd_close` has returned, which waits for this callback.
     let watch = unsafe { &*arg.cast::<QuiesceWatch>() };
     let has_ended = watch.quiesced.lock().unwrap_or_else(PoisonError::into_inner).elapsed() < UNQUIESCE_TIMER;
-    if has_ended && let Some(image) = watch.image.upgrade() {
+    if has_ended && let Some(image) = watch.locked_image() {
         image.note_snapshot(false);
     }
 }
@@ -129,7 +150,8 @@ fn flush(image: &Arc<Inner>) -> c_int {
 
 fn refuse(image: &Inner) -> c_int {
     tracing::warn!(image = image.name(), "snapshot refused: earlier writes have not completed");
-    -libc::ETIMEDOUT
+    // Another client would take ETIMEDOUT for a lost request, repeat it, and get the stored result again for ever.
+    -libc::EBUSY
 }
 
 /// The result is ignored: a flush fails if the lock is lost, and then no earlier write can land any more.

@@ -80,13 +80,21 @@ impl Pool {
     /// # Errors
     /// ENOENT for a missing image.
     pub async fn image_watchers(&self, image_id: &str) -> Result<Vec<String>> {
-        let mut watchers = self.list_watchers(&Image::header_object_of(image_id)).await?;
+        Ok(self.mirror_and_other_watchers(image_id).await?.1)
+    }
+
+    /// Whether an rbd-mirror daemon has an image open.
+    pub(crate) async fn is_watched_by_mirror(&self, image_id: &str) -> Result<bool> {
+        Ok(!self.mirror_and_other_watchers(image_id).await?.0.is_empty())
+    }
+
+    async fn mirror_and_other_watchers(&self, image_id: &str) -> Result<(Vec<String>, Vec<String>)> {
+        let watchers = self.list_watchers(&Image::header_object_of(image_id)).await?;
         // Every rbd-mirror daemon of the pool watches this object.
-        match self.list_watchers(MIRRORING).await {
-            Ok(mirrors) => watchers.retain(|watcher| !mirrors.contains(watcher)),
-            Err(error) if error.is_not_found() => {}
-            Err(error) => return Err(error),
-        }
-        Ok(watchers)
+        let mirrors = match self.list_watchers(MIRRORING).await {
+            Err(error) if error.is_not_found() => Vec::new(),
+            mirrors => mirrors?,
+        };
+        Ok(watchers.into_iter().partition(|watcher| mirrors.contains(watcher)))
     }
 }

@@ -73,7 +73,8 @@ impl Image {
     }
 
     /// Removes a snapshot. **This also succeeds for an unprotected snapshot that has clones**: librbd keeps it in the
-    /// trash until the last clone is flattened.
+    /// trash until the last clone is flattened. For an image that may be mirrored, use
+    /// [`remove_unless_mirror_needs`](Self::remove_unless_mirror_needs).
     ///
     /// # Errors
     /// ENOENT; EBUSY if the snapshot is protected; EROFS if the lock owner rejects the request.
@@ -108,23 +109,16 @@ impl Image {
         .await
     }
 
-    /// Removes the [half-removed](crate::SnapshotEntry::is_half_removed) snapshots among `entries`.
-    ///
-    /// # Errors
-    /// EROFS if the lock owner rejects the request.
-    pub async fn finish_snapshot_removals(&self, entries: &[crate::SnapshotEntry]) -> Result<()> {
-        let ids: Vec<u64> =
-            entries.iter().filter(|entry| entry.is_half_removed()).map(|entry| entry.id).collect();
+    /// Removes a [half-removed](crate::SnapshotEntry::is_half_removed) snapshot, if it still exists.
+    pub(crate) async fn finish_snapshot_removal(&self, id: u64) -> Result<()> {
         self.call("rbd_snap_remove_by_id", move |inner| {
-            ids.into_iter().try_for_each(|id| {
-                // SAFETY: the handle is live.
-                let rc = unsafe { sys::rbd_snap_remove_by_id(inner.raw(), id) };
-                if rc == -libc::ENOENT {
-                    Ok(())
-                } else {
-                    check("rbd_snap_remove_by_id", inner.name(), rc).map(drop)
-                }
-            })
+            // SAFETY: the handle is live.
+            let rc = unsafe { sys::rbd_snap_remove_by_id(inner.raw(), id) };
+            if rc == -libc::ENOENT {
+                Ok(())
+            } else {
+                check("rbd_snap_remove_by_id", inner.name(), rc).map(drop)
+            }
         })
         .await
     }

@@ -175,8 +175,15 @@ pub trait ImageSnapshots: Send + Sync + 'static {
     /// client outside LUS has read the image recently.
     fn readers<'a>(&'a self, name: &'a str) -> Boxed<'a, Result<(Vec<String>, bool), Error>>;
 
-    /// Removes a snapshot if it exists, and finishes the removals that a failover has interrupted.
-    fn remove<'a>(&'a self, name: &'a str) -> Boxed<'a, Result<(), Error>>;
+    /// Removes a snapshot if it exists, and finishes the removals that a failover has interrupted. Returns the reason if
+    /// the snapshot must stay for rbd-mirror.
+    fn remove<'a>(&'a self, name: &'a str) -> Boxed<'a, Result<Option<lusd_ceph::MirrorWait>, Error>>;
+
+    /// Returns the reason if a snapshot must stay for rbd-mirror.
+    fn mirror_wait<'a>(&'a self, name: &'a str) -> Boxed<'a, Result<Option<lusd_ceph::MirrorWait>, Error>>;
+
+    /// Tells after each snapshot by any client whether this daemon has refused it.
+    fn refusals(&self) -> Option<tokio::sync::watch::Receiver<bool>>;
 
     /// Asks the OSD whether this daemon still holds the exclusive lock.
     fn is_lock_owner(&self) -> Boxed<'_, Result<bool, Error>>;

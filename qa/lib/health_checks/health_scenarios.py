@@ -8,6 +8,7 @@ import struct
 import subprocess
 import threading
 from collections.abc import Callable, Iterator, Sequence
+from typing import TypeVar
 
 import clusters
 import qa
@@ -20,6 +21,7 @@ CLEARED_S = 60
 # A health code, and a text that one of its detail lines contains.
 Finding = tuple[str, str]
 Scenario = Callable[[clusters.Cluster], None]
+Subject = TypeVar("Subject")
 
 
 def lines(cluster: clusters.Cluster) -> list[tuple[str, str]]:
@@ -140,7 +142,7 @@ def running(*words: object) -> Iterator[None]:
         qa.end(child)
 
 
-def chosen(description: str | None, scenarios: Sequence[Scenario]) -> list[Scenario]:
+def chosen(description: str | None, scenarios: Sequence[Callable[[Subject], None]]) -> list[Callable[[Subject], None]]:
     """The scenarios that the command line names, or all of them."""
     parser = argparse.ArgumentParser(description=description, formatter_class=argparse.RawDescriptionHelpFormatter)
     by_name = {scenario.__name__: scenario for scenario in scenarios}

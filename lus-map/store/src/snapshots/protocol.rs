@@ -93,7 +93,9 @@ pub enum SnapshotError {
     #[error("the attempt took too long, or another one has taken its name")]
     Superseded,
     /// The attempt failed, and some of its snapshots may still exist.
-    #[error("{0}; the leader removes the attempt's snapshots when their disks are served again")]
+    #[error(
+        "{0}; the leader removes the attempt's snapshots when their disks are served, and no mirror needs them"
+    )]
     NotCleanedUp(Box<SnapshotError>),
 }
 

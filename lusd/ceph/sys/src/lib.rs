@@ -461,12 +461,19 @@ unsafe extern "C" {
         dest_image_name: *const c_char,
         opts: rbd_image_options_t,
     ) -> c_int;
+    pub fn rbd_mirror_image_create_snapshot(image: rbd_image_t, snap_id: *mut u64) -> c_int;
+    pub fn rbd_mirror_image_get_global_status(
+        image: rbd_image_t,
+        status: *mut rbd_mirror_image_global_status_t,
+        status_size: size_t,
+    ) -> c_int;
     pub fn rbd_mirror_image_get_info(
         image: rbd_image_t,
         mirror_image_info: *mut rbd_mirror_image_info_t,
         info_size: size_t,
     ) -> c_int;
     pub fn rbd_mirror_image_get_info_cleanup(mirror_image_info: *mut rbd_mirror_image_info_t);
+    pub fn rbd_mirror_image_global_status_cleanup(status: *mut rbd_mirror_image_global_status_t);
     pub fn rbd_mirror_image_global_status_list(
         io_ctx: rados_ioctx_t,
         start_id: *const c_char,

@@ -4,6 +4,7 @@ mod chain;
 mod fence;
 mod full;
 mod migration;
+mod quiesce;
 mod rados;
 mod rbd;
 mod support;

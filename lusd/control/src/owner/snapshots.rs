@@ -13,11 +13,12 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use lus_map::request::{BEING_READ, MemberOutcome, SnapshotRequest, SnapshotStep};
-use lus_map::{LuId, LusMap};
+use lus_map::request::{BEING_MIRRORED, BEING_READ, MemberOutcome, SnapshotRequest, SnapshotStep};
+use lus_map::{Code, HealthSubject, LuId, LusMap};
 use lusd_block::gate::{Barrier, LuEpoch};
 use lusd_block::lu::Unit;
 use lusd_block::service::BlockService;
+use lusd_ceph::MirrorWait;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::task::JoinSet;
@@ -42,6 +43,8 @@ const LISTED_POLL: Duration = Duration::from_millis(100);
 const LISTED_POLL_LARGE: Duration = Duration::from_millis(20);
 /// Maximum number of queued steps per LU.
 const QUEUE: usize = 8;
+/// How long health reports a refused snapshot if no other snapshot follows.
+const REFUSAL_REPORTED: Duration = Duration::from_secs(24 * 3600);
 
 /// Tells whether a RADOS client's address belongs to a daemon.
 type ClientFilter = Box<dyn Fn(&str) -> bool + Send + Sync>;
@@ -126,6 +129,7 @@ struct StepLock {
 /// stopped or the LU's RADOS client gets fenced.
 pub(super) struct SnapshotWorker {
     queues: Arc<SnapshotQueues>,
+    service: Arc<BlockService>,
     lu: LuId,
     lock: Arc<StepLock>,
     _task: JoinSet<()>,
@@ -151,8 +155,11 @@ impl SnapshotWorker {
         };
         let mut task = JoinSet::new();
         let lock = Arc::new(StepLock { permit: Semaphore::new(1), running_since: Mutex::new(None) });
+        if let Some(refusals) = steps.image.refusals() {
+            task.spawn(report_refusals(service.clone(), unit.id, refusals));
+        }
         task.spawn(steps.run(lock.clone()).in_current_span());
-        Self { queues: queues.clone(), lu: unit.id, lock, _task: task }
+        Self { queues: queues.clone(), service: service.clone(), lu: unit.id, lock, _task: task }
     }
 
     /// Returns a future that waits for the running step, and then stops the worker. Queued steps get no outcome. If the
@@ -176,7 +183,27 @@ impl SnapshotWorker {
 impl Drop for SnapshotWorker {
     fn drop(&mut self) {
         self.queues.0.lock().remove(&self.lu);
+        self.service.health_checks.clear(Code::SnapshotRefused, &HealthSubject::Lu(self.lu));
     }
+}
+
+/// Reports the snapshots that the owner refuses. Ceph's schedule of mirror snapshots only logs its failures.
+async fn report_refusals(service: Arc<BlockService>, lu: LuId, mut refusals: watch::Receiver<bool>) {
+    while refusals.changed().await.is_ok() {
+        let (checks, about) = (&service.health_checks, HealthSubject::Lu(lu));
+        if *refusals.borrow_and_update() {
+            let text = "its last snapshot was refused, because earlier writes did not complete in time";
+            checks.raise_for(REFUSAL_REPORTED, Code::SnapshotRefused, about, text);
+        } else {
+            checks.clear(Code::SnapshotRefused, &about);
+        }
+    }
+}
+
+/// Fails with the reason if a snapshot must stay for rbd-mirror.
+fn check_mirror(snapshot: &str, wait: Result<Option<MirrorWait>, lusd_ceph::Error>) -> Result<(), String> {
+    let Some(wait) = wait.map_err(|error| error.to_string())? else { return Ok(()) };
+    Err(format!("{BEING_MIRRORED}, and keeps {snapshot}: {wait}; see doc/site.md"))
 }
 
 /// Holds an LU's I/O until it is dropped, also while the commands in flight are still being drained.
@@ -299,7 +326,7 @@ impl Steps {
         }
     }
 
-    /// Removes the snapshot, if it exists. With `dry_run`, only checks that it has no clones and no readers.
+    /// Removes the snapshot, if it exists. With `dry_run`, only checks that no clone, reader or mirror needs it.
     async fn remove(&self, snapshot: &str, dry_run: bool) -> Result<MemberOutcome, String> {
         let is_in_use = self.image.is_in_use(snapshot).await.map_err(|error| error.to_string())?;
         if is_in_use == Some(true) {
@@ -307,8 +334,9 @@ impl Steps {
         }
         if dry_run {
             self.check_no_readers(snapshot).await?;
+            check_mirror(snapshot, self.image.mirror_wait(snapshot).await)?;
         } else {
-            self.image.remove(snapshot).await.map_err(|error| error.to_string())?;
+            check_mirror(snapshot, self.image.remove(snapshot).await)?;
             info!(snapshot, existed = is_in_use.is_some(), "snapshot removed");
         }
         self.confirm().await

@@ -1,7 +1,7 @@
 //! Implements the traits of [`rados`](crate::rados) with librados and librbd.
 
 use super::ImageSnapshots;
-use lusd_ceph::SnapshotKind;
+use lusd_ceph::MirrorWait;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -388,21 +388,35 @@ impl ImageSnapshots for CephSnapshots {
         // The header counts a snapshot's clones. Listing them would need caps for their pools.
         Box::pin(async move {
             let entries = self.pool.snapshot_entries(self.image.id()).await?;
-            let mut named = entries.iter().filter(|entry| entry.name == name);
-            Ok(named
-                .find(|it| matches!(it.kind, SnapshotKind::User | SnapshotKind::Unknown))
-                .map(|it| it.is_in_use))
+            Ok(entries.iter().find(|entry| entry.is_named(name)).map(|it| it.is_in_use))
         })
     }
 
-    fn remove<'a>(&'a self, name: &'a str) -> Boxed<'a, Result<(), Error>> {
+    fn remove<'a>(&'a self, name: &'a str) -> Boxed<'a, Result<Option<MirrorWait>, Error>> {
         Box::pin(async move {
-            match self.image.remove_snapshot(name).await {
-                Err(error) if !error.is_not_found() => return Err(error),
-                _ => {}
+            for entry in self.pool.snapshot_entries(self.image.id()).await? {
+                if entry.is_named(name) || entry.is_half_removed() {
+                    match self.image.remove_unless_mirror_needs(&self.pool, &entry, false).await {
+                        Ok(Some(wait)) if entry.is_named(name) => return Ok(Some(wait)),
+                        Err(error) if !error.is_not_found() => return Err(error),
+                        _ => {}
+                    }
+                }
             }
-            self.image.finish_snapshot_removals(&self.pool.snapshot_entries(self.image.id()).await?).await
+            Ok(None)
         })
+    }
+
+    fn mirror_wait<'a>(&'a self, name: &'a str) -> Boxed<'a, Result<Option<MirrorWait>, Error>> {
+        Box::pin(async move {
+            let entries = self.pool.snapshot_entries(self.image.id()).await?;
+            let id = entries.iter().find(|entry| entry.is_named(name)).map(|entry| entry.id);
+            self.image.mirror_wait(&self.pool, id.as_slice()).await
+        })
+    }
+
+    fn refusals(&self) -> Option<tokio::sync::watch::Receiver<bool>> {
+        self.image.snapshot_refusals()
     }
 
     fn is_lock_owner(&self) -> Boxed<'_, Result<bool, Error>> {
@@ -484,6 +498,7 @@ impl Header for CephHeader {
                 // A flatten of this image itself needs no reopen, because librbd notices that on its own.
                 is_stale: needs_reopen
                     || now.missing.is_some()
+                    || now.hazard.is_some()
                     || (has_parent && now.ancestors != opened.ancestors),
                 has_parent,
                 unsafe_option: ImageOptions::default().with_overrides(&now.header).check().err(),

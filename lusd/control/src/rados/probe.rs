@@ -33,6 +33,9 @@ pub fn quarantine_reason(image: &ImageSpec, chain: &Chain) -> Option<String> {
             "{missing}; its data is lost, and the logical unit can only be removed: {remove}"
         ));
     }
+    if let Some(hazard) = &chain.hazard {
+        return Some(lus_map_store::describe_hazard(image, hazard));
+    }
     let snapshot = chain.header.metadata.get(ROLLBACK)?;
     let resume = command!("lus lu snap rollback {} {} --yes-i-really-mean-it", image, snapshot);
     Some(format!("its image is half rolled back; to finish the rollback: {resume}"))

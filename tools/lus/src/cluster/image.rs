@@ -1,6 +1,6 @@
 //! RBD image helpers for the `lus lu` commands, with user-facing error messages.
 
-use lus_map::{ImageSpec, Lu, LuRecord, LusMap, advice, command};
+use lus_map::{BlockSize, ImageSpec, Lu, LuRecord, LusMap, advice, command};
 use lus_spec::exact_size;
 use lusd_ceph::{
     Chain, Cluster, CreateOptions, Errno, Error, Features, Image, ImageHeader, ImageOptions, Locker,
@@ -106,6 +106,24 @@ pub(crate) async fn open_read_only(pool: &Pool, spec: &ImageSpec) -> Result<Imag
     })
 }
 
+/// Like [`open_read_only`], for an image that is to become an LU. Checks it first, because even this open can hang.
+///
+/// # Errors
+/// ENOENT; EBUSY for a [`Hazard`](lusd_ceph::Hazard).
+pub(crate) async fn open_candidate(pool: &Pool, spec: &ImageSpec) -> Result<Image> {
+    if let Some(id) = pool.image_id(spec.image()).await?
+        && let Ok(chain) = pool.image_chain(&id, &[]).await
+    {
+        check_hazard(spec, &chain)?;
+    }
+    open_read_only(pool, spec).await
+}
+
+fn check_hazard(spec: &ImageSpec, chain: &Chain) -> Result<()> {
+    let Some(hazard) = &chain.hazard else { return Ok(()) };
+    Err(Failure::new(Errno::EBUSY, lus_map_store::describe_hazard(spec, hazard)))
+}
+
 /// Creates an image with `options`. Its features default to the cluster's, plus exclusive-lock.
 ///
 /// # Errors
@@ -204,9 +222,11 @@ fn default_features(cluster: &Cluster) -> Option<Features> {
 ///
 /// # Errors
 /// EINVAL for an image without exclusive-lock, EROFS for a non-primary mirror, EPERM for an unsafe option, ENOENT for a
-/// missing pool or parent.
+/// missing pool or parent, EBUSY for a [`Hazard`](lusd_ceph::Hazard).
 pub(crate) async fn check_servable(pool: &Pool, image: &Image, spec: &ImageSpec) -> Result<()> {
-    check_options(pool, spec, Some(&chain(pool, spec, image.id()).await?.header)).await?;
+    let chain = chain(pool, spec, image.id()).await?;
+    check_hazard(spec, &chain)?;
+    check_options(pool, spec, Some(&chain.header)).await?;
     if !image.features().await?.contains(Features::EXCLUSIVE_LOCK) {
         return Err(Failure::invalid(format!(
             "image {spec} lacks the feature exclusive-lock; enable it with: {}",
@@ -217,6 +237,22 @@ pub(crate) async fn check_servable(pool: &Pool, image: &Image, spec: &ImageSpec)
         MirrorState::NonPrimary => Err(non_primary_error(spec)),
         _ => Ok(()),
     }
+}
+
+/// Checks that each block lies in one object. RADOS would otherwise write its parts separately, and a crash could tear it.
+///
+/// # Errors
+/// EINVAL.
+pub(crate) fn check_striping(image: &Image, spec: &ImageSpec, block_size: BlockSize) -> Result<()> {
+    let (unit, block) = (image.layout().contiguous(), block_size.bytes());
+    if unit.is_multiple_of(block.into()) {
+        return Ok(());
+    }
+    Err(Failure::invalid(format!(
+        "image {spec} has a stripe unit of {unit} bytes, so a crash could tear its blocks of {block} bytes; to copy it with \
+         a larger one: {}",
+        command!("rbd deep cp --stripe-unit 4K --stripe-count 1 {} NEW_IMAGE", spec)
+    )))
 }
 
 /// Returns the EROFS error for an image that is a non-primary mirror.

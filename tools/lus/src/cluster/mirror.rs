@@ -1,10 +1,11 @@
-//! Inspects mirrored LUs for `lus health`: finds images that are primary at two sites, and mirrored clones.
+//! Inspects mirrored LUs for `lus health`: finds images that are primary at two sites, and copies that may be wrong.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
+use lus_map::health::Resync;
 use lus_map::{Backend, Lu, LuId, LusMap};
-use lusd_ceph::{Cluster, Features};
+use lusd_ceph::{Cluster, Features, ImageHeader, RESYNC_KEY};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 
@@ -13,10 +14,21 @@ use crate::cluster::session::Session;
 
 /// Timeout for checking one pool. Other health checks report unresponsive pools.
 const POOL_TIMEOUT: Duration = Duration::from_secs(2);
+/// Number of headers of one pool that are read at the same time.
+const CONCURRENCY: usize = 64;
 
-/// Returns the LUs that are primary at two sites, and those that are mirrored clones. Pools that cannot be queried are
-/// skipped.
-pub(crate) async fn inspect(session: &Session, map: &LusMap) -> (Vec<LuId>, Vec<LuId>) {
+/// The mirrored LUs that need attention.
+#[derive(Default)]
+pub(crate) struct Findings {
+    pub(crate) primary_twice: Vec<LuId>,
+    /// rbd-mirror may send only the newly written bytes of an object that was copied up from the parent (Ceph tracker
+    /// 61891).
+    pub(crate) mirrored_clones: Vec<LuId>,
+    pub(crate) resyncs: Vec<Resync>,
+}
+
+/// Inspects the mirrored LUs. Pools that cannot be queried are skipped.
+pub(crate) async fn inspect(session: &Session, map: &LusMap) -> Findings {
     let mut pools: BTreeMap<(&str, &str), Vec<Lu>> = BTreeMap::new();
     for lu in map.lus() {
         if let Backend::Rbd { image, .. } = &lu.backend {
@@ -27,37 +39,58 @@ pub(crate) async fn inspect(session: &Session, map: &LusMap) -> (Vec<LuId>, Vec<
     for units in pools.into_values() {
         let cluster = session.cluster.clone();
         tasks.spawn(async move {
-            tokio::join!(primary_twice(&cluster, &units), mirrored_clones(&cluster, &units))
+            tokio::join!(primary_twice(&cluster, &units), mirrored_images(&cluster, &units))
         });
     }
-    let (twice, clones): (Vec<_>, Vec<_>) = tasks.join_all().await.into_iter().unzip();
-    let all = |pools: Vec<Option<Vec<LuId>>>| pools.into_iter().flatten().flatten().collect();
-    (all(twice), all(clones))
-}
-
-/// Returns the LUs in `units` that are mirrored clones. The LUs must share one pool. Such clones are at risk, because
-/// rbd-mirror may send only the newly written bytes of an object that was copied up from the parent (Ceph tracker
-/// 61891).
-async fn mirrored_clones(cluster: &Cluster, units: &[Lu]) -> Option<Vec<LuId>> {
-    let Backend::Rbd { image, .. } = &units.first()?.backend else { return None };
-    let id_of = |lu: &Lu| match &lu.backend {
-        Backend::Rbd { image_id, .. } => Some(image_id.clone()),
-        Backend::Ram { .. } | Backend::Null { .. } => None,
-    };
-    let until = Instant::now() + POOL_TIMEOUT;
-    let pool = timeout_at(until, image::pool_of(cluster, &units[0], image)).await.ok()?.ok()?;
-    let ids: Vec<String> = units.iter().filter_map(id_of).collect();
-    let mirrored: BTreeSet<String> =
-        timeout_at(until, pool.mirrored_images(&ids)).await.ok()?.ok()?.into_iter().collect();
-    let mut found = Vec::new();
-    for (lu, id) in units.iter().filter_map(|lu| Some((lu, id_of(lu).filter(|id| mirrored.contains(id))?))) {
-        let Ok(header) = timeout_at(until, pool.image_header(&id, &[])).await else { break };
-        if header.is_ok_and(|header| {
-            header.head_parent().is_some() && !header.features.contains(Features::NON_PRIMARY)
-        }) {
-            found.push(lu.id);
+    let mut found = Findings::default();
+    for (twice, images) in tasks.join_all().await {
+        found.primary_twice.extend(twice.unwrap_or_default());
+        for MirroredImage { lu, image_id, global_id, header } in images.unwrap_or_default() {
+            if header.head_parent().is_some() && !header.features.contains(Features::NON_PRIMARY) {
+                found.mirrored_clones.push(lu);
+            }
+            if let Some(mark) = header.resync_mark(&global_id) {
+                found.resyncs.push(Resync {
+                    lu,
+                    cause: mark.cause.to_owned(),
+                    is_copy: mark.image_id != image_id,
+                });
+            }
         }
     }
+    found
+}
+
+struct MirroredImage {
+    lu: LuId,
+    image_id: String,
+    global_id: String,
+    header: ImageHeader,
+}
+
+/// Reads the headers of the mirrored images among `units`, which must share one pool.
+async fn mirrored_images(cluster: &Cluster, units: &[Lu]) -> Option<Vec<MirroredImage>> {
+    let Backend::Rbd { image, .. } = &units.first()?.backend else { return None };
+    let until = Instant::now() + POOL_TIMEOUT;
+    let pool = timeout_at(until, image::pool_of(cluster, &units[0], image)).await.ok()?.ok()?;
+    let mut global_ids = timeout_at(until, pool.mirror_ids()).await.ok()?.ok()?;
+    let (mut reads, mut found) = (JoinSet::<Option<MirroredImage>>::new(), Vec::new());
+    for lu in units {
+        let Backend::Rbd { image_id, .. } = &lu.backend else { continue };
+        let Some((image_id, global_id)) = global_ids.remove_entry(image_id) else { continue };
+        let (pool, lu) = (pool.clone(), lu.id);
+        if reads.len() >= CONCURRENCY {
+            found.extend(reads.join_next().await?.ok().flatten());
+        }
+        if Instant::now() >= until {
+            break;
+        }
+        reads.spawn(async move {
+            let header = timeout_at(until, pool.image_header(&image_id, &[RESYNC_KEY])).await.ok()?.ok()?;
+            Some(MirroredImage { lu, image_id, global_id, header })
+        });
+    }
+    found.extend(reads.join_all().await.into_iter().flatten());
     Some(found)
 }
 

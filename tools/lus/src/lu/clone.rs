@@ -123,7 +123,7 @@ pub(super) async fn clone(
         }
         (Err(failure), Some(_)) => Err(failure),
         (Err(mut failure), None) => {
-            if let Err(left) = disk.remove(session, &snapshot).await {
+            if let Err(left) = disk.remove(session, &snapshot, false).await {
                 failure.message +=
                     &format!("; snapshot {parent} was made for it and is left: {}", left.message);
             }

@@ -80,12 +80,16 @@ impl LuCommand {
             Self::Snap(SnapCommand::Create { lu, snapshot }) => {
                 (lu, Operation::Snapshot, command!("lus lu snap create {} {}", lu, snapshot))
             }
-            Self::Snap(SnapCommand::Rm { lu, snapshot }) => {
-                (lu, Operation::RemoveSnapshot, command!("lus lu snap rm {} {}", lu, snapshot))
-            }
-            Self::Snap(SnapCommand::Purge { lu }) => {
-                (lu, Operation::RemoveSnapshot, command!("lus lu snap purge {}", lu))
-            }
+            Self::Snap(SnapCommand::Rm { lu, snapshot, force }) => (
+                lu,
+                Operation::RemoveSnapshot,
+                with_confirmation(command!("lus lu snap rm {} {}", lu, snapshot), force.yes),
+            ),
+            Self::Snap(SnapCommand::Purge { lu, force }) => (
+                lu,
+                Operation::RemoveSnapshot,
+                with_confirmation(command!("lus lu snap purge {}", lu), force.yes),
+            ),
             Self::Snap(SnapCommand::Rollback { lu, snapshot, really }) => (
                 lu,
                 Operation::Rollback,

@@ -144,9 +144,10 @@ pub(crate) async fn validate_image(
     spec: &ImageSpec,
     block_size: BlockSize,
 ) -> Result<ValidatedImage> {
-    let image = image::open_read_only(pool, spec).await?;
+    let image = image::open_candidate(pool, spec).await?;
     let checked = async {
         image::check_servable(pool, &image, spec).await?;
+        image::check_striping(&image, spec, block_size)?;
         Size(image.size())
             .in_blocks(block_size)
             .map_err(|why| Failure::invalid(format!("image {spec}: {why}")))

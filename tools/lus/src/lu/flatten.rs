@@ -5,12 +5,12 @@
 
 use lus_map::advice::printable;
 use lus_map::{LuId, LuName};
-use lusd_ceph::{Chain, Counted, Errno, Image, MirrorState, OpenMode, Pool};
+use lusd_ceph::{Chain, Counted, Errno, Features, Image, MirrorState, OpenMode, Pool};
 
 use super::disk::Disk;
 use super::family;
 use super::free_space::{self, Demand};
-use super::mirror::resync_advice;
+use super::mirror::{check_may_detach, resync_advice};
 use super::observe::FLATTENING;
 use super::progress::progress;
 use crate::cli::error::{Failure, Result};
@@ -40,6 +40,7 @@ pub(super) async fn flatten(session: &Session, name: &LuName) -> Result<Reply> {
     };
     let descendants = check_descendants(session, &disk, &chain).await?;
     disk.check_holds_allow_flatten(session).await?;
+    check_may_detach(session, &chain).await?;
     session.claimed()?;
     daemons::require_reopenable(session, &descendants).await?;
     let data_pool = image::data_pool(&disk.pool, &chain.header).await?;
@@ -58,6 +59,11 @@ pub(super) async fn flatten(session: &Session, name: &LuName) -> Result<Reply> {
             mark(None).await?;
             return Err(failure);
         }
+    }
+    // With journal-based mirroring too, the flatten ends the warning about a mirrored clone and may not repair its copy.
+    match chain.header.features.contains(Features::JOURNALING) {
+        true => disk.pool.mark_for_resync(&disk.image_id, "a flatten").await?,
+        false => disk.mark_for_resync("a flatten").await?,
     }
     let flattened = copy_from_parent(&disk, &data_pool).await?;
     let header = disk.pool.image_header(&disk.image_id, &[FLATTENING]).await?;

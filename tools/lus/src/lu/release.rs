@@ -272,9 +272,10 @@ async fn find_replacement_image(
     spec: &ImageSpec,
 ) -> Result<(FoundImage, Option<Failure>)> {
     let pool = image::pool(&session.cluster, spec).await?;
-    let image = image::open_read_only(&pool, spec).await?;
+    let image = image::open_candidate(&pool, spec).await?;
     let checked = async {
         image::check_servable(&pool, &image, spec).await?;
+        image::check_striping(&image, spec, lu.block_size)?;
         Size(image.size())
             .in_blocks(lu.block_size)
             .map_err(|why| Failure::invalid(format!("image {spec}: {why}")))?;

@@ -58,6 +58,8 @@ async fn resize_rbd(session: &Session, lu: &Lu, size: Size, really: bool) -> Res
     if size > is {
         // In a full pool, librbd would grow the image and mark its object map as invalid.
         disk.pool.require_room().await?;
+    } else {
+        disk.mark_for_resync("a shrink").await?;
     }
     let resized = disk.with(OpenMode::ReadWrite, async |image| {
         Ok(image.resize_with(size.0, shrinks, progress("Resizing image")).await)

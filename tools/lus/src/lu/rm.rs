@@ -201,6 +201,10 @@ impl<'a> ImageRemoval<'a> {
                 format!("image {spec} has {why}; or pass --keep-image to leave the image"),
             ));
         }
+        // An image that is damaged or partly removed must stay removable.
+        if let Ok(chain) = removal.pool.image_chain(image_id, &[]).await {
+            super::mirror::check_may_detach(session, &chain).await?;
+        }
         Ok(Some(removal))
     }
 

@@ -58,7 +58,7 @@ pub(super) async fn single(session: &Session, name: &LuName, snapshot: &str, rea
     release::release(session, name).await?;
     let rolled_back = disk.with(OpenMode::ReadWrite, async |image| {
         mark(image, snapshot).await?;
-        roll_back(image, snapshot).await?;
+        roll_back(&disk, image, snapshot).await?;
         Ok(image.set_metadata(release::ROLLBACK, None).await?)
     });
     rolled_back.await.map_err(|failure| stays(failure.errno, &failure.message))?;
@@ -184,7 +184,7 @@ async fn roll_back_all(disks: &[Disk], snapshot: &str) -> Result<()> {
         print_stderr(format_args!("{} ({} of {})", disk.spec, number + 1, disks.len()));
         let rolled_back = disk.with(OpenMode::ReadWrite, async |image| {
             image.lock_acquire().await?;
-            roll_back(image, snapshot).await
+            roll_back(disk, image, snapshot).await
         });
         rolled_back.await?;
     }
@@ -259,9 +259,17 @@ async fn mark(image: &Image, snapshot: &str) -> Result<()> {
 /// An interrupted rollback leaves objects that the object map lists as absent, and librbd would skip them. Nothing
 /// shows whether that happened to an `rbd snap rollback`, so the object map is always rebuilt first. The rebuild exposes
 /// the stale objects, so the mark must already keep daemons from serving the image.
-async fn roll_back(image: &Image, snapshot: &str) -> Result<()> {
+async fn roll_back(disk: &Disk, image: &Image, snapshot: &str) -> Result<()> {
+    disk.mark_for_resync("a rollback").await?;
     image.rebuild_object_map(progress("Rebuilding the object map")).await?;
-    Ok(image.roll_back(snapshot, progress("Rolling back to snapshot")).await?)
+    image.roll_back(snapshot, progress("Rolling back to snapshot")).await?;
+    // librbd has copied the snapshot's object map, even an invalid one, and now trusts it.
+    let entries = disk.pool.snapshot_entries(&disk.image_id).await?;
+    if !entries.iter().any(|entry| entry.is_named(snapshot) && entry.has_valid_object_map) {
+        image.rebuild_object_map(progress("Rebuilding the object map again")).await?;
+    }
+    // That map's marks for unchanged objects refer to an older snapshot, so the next incremental backup would skip them.
+    Ok(disk.pool.mark_objects_changed(&disk.image_id).await?)
 }
 
 fn done(message: String, hosts: &BTreeSet<String>) -> Reply {

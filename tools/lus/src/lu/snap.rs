@@ -3,7 +3,7 @@
 use lus_map::SnapshotScope;
 use lus_map::snapshot_set::SnapshotSet;
 
-use clap::Subcommand;
+use clap::{Args, Subcommand};
 use lus_map::advice::printable;
 use lus_map::{LuName, Timestamp, command};
 use lusd_ceph::{Errno, ImageSnapshot, MigrationState, OpenMode, SnapshotEntry};
@@ -27,7 +27,9 @@ const CREATE_EXAMPLES: &str = "Examples:\
 
 const RM_EXAMPLES: &str = "Examples:\
  \n    lus lu snap rm rbd/web1 monday\
- \n\nA snapshot that has clones cannot be removed. Flatten the clones first with `lus lu flatten`.";
+ \n\nA snapshot that has clones cannot be removed. Flatten the clones first with `lus lu flatten`.\
+ \n\nIf the other site of a mirrored disk lacks the snapshot, the command takes a mirror snapshot and waits up to two minutes \
+ for its transfer.";
 
 const PURGE_EXAMPLES: &str = "Examples:\
  \n    lus lu snap purge rbd/web1\
@@ -39,6 +41,14 @@ const ROLLBACK_EXAMPLES: &str = "Examples:\
  \n\nUnmount the disk on all hosts first: a mounted file system does not notice the rollback and corrupts the \
  data. The disk reports NOT READY, and NVMe hosts wait, until the rollback is complete. If the command is interrupted, the \
  disk stays not ready until you repeat the command.";
+
+/// The flag that removes a snapshot which rbd-mirror still needs.
+#[derive(Debug, Clone, Copy, Args)]
+pub(crate) struct IgnoreMirror {
+    /// Do not wait for rbd-mirror; the copy of a mirrored disk may then need a resync
+    #[arg(long = "yes-i-really-mean-it")]
+    pub(super) yes: bool,
+}
 
 /// The subcommands of `lus lu snap`.
 #[derive(Debug, Subcommand)]
@@ -68,6 +78,8 @@ pub(crate) enum SnapCommand {
         /// Snapshot to remove
         #[arg(value_name = "NAME", value_parser = snapshot_name)]
         snapshot: String,
+        #[command(flatten)]
+        force: IgnoreMirror,
     },
     /// Remove all snapshots of a logical unit
     #[command(after_long_help = PURGE_EXAMPLES)]
@@ -75,6 +87,8 @@ pub(crate) enum SnapCommand {
         /// Logical unit whose snapshots to remove
         #[arg(value_name = "LU")]
         lu: LuName,
+        #[command(flatten)]
+        force: IgnoreMirror,
     },
     /// Keep a snapshot from being removed, as during a backup
     #[command(after_long_help = HOLD_EXAMPLES)]
@@ -125,8 +139,10 @@ impl SnapCommand {
         match self {
             Self::Create { lu, snapshot } => Disk::find(session, lu).await?.create(session, snapshot).await,
             Self::Ls { lu } => Ok(list(&Disk::find(session, lu).await?.snapshots().await?)),
-            Self::Rm { lu, snapshot } => Disk::find(session, lu).await?.remove(session, snapshot).await,
-            Self::Purge { lu } => Disk::find(session, lu).await?.purge(session).await,
+            Self::Rm { lu, snapshot, force } => {
+                Disk::find(session, lu).await?.remove(session, snapshot, force.yes).await
+            }
+            Self::Purge { lu, force } => Disk::find(session, lu).await?.purge(session, force.yes).await,
             Self::Hold { lu, snapshot, tag } => tag.hold(session, lu, snapshot).await,
             Self::Release { lu, snapshot, tag } => tag.release(session, lu, snapshot).await,
             Self::Holds { lu } => hold::list(session, lu.as_ref()).await,
@@ -217,10 +233,10 @@ impl Disk {
     /// Removes a snapshot.
     ///
     /// # Errors
-    /// ENOENT; EBUSY if it has clones, or is protected.
-    pub(super) async fn remove(&self, session: &Session, name: &str) -> Result<Reply> {
+    /// ENOENT; EBUSY if it has clones or is protected, or, without `force`, if rbd-mirror still needs it.
+    pub(super) async fn remove(&self, session: &Session, name: &str, force: bool) -> Result<Reply> {
         match self.snapshot(name).await {
-            Ok(found) => self.remove_all(session, &[found]).await?,
+            Ok(found) => self.remove_all(session, &[found], |_| false, force).await?,
             Err(failure)
                 if failure.kind == Kind::Absent && session.claimed().is_ok_and(|it| it.is_repeated) => {}
             Err(failure) => return Err(failure),
@@ -228,36 +244,51 @@ impl Disk {
         Ok(Reply::done(format!("snapshot '{}@{name}' removed", self.spec)))
     }
 
-    async fn purge(&self, session: &Session) -> Result<Reply> {
+    async fn purge(&self, session: &Session, force: bool) -> Result<Reply> {
         let snapshots = self.snapshots().await?;
-        if !snapshots.is_empty() {
-            self.remove_all(session, &snapshots).await?;
-        }
-        let entries = self.pool.snapshot_entries(&self.image_id).await?;
-        if entries.iter().any(SnapshotEntry::is_half_removed) {
-            session.claimed()?;
-            daemons::reopen_clones(session, &self.image_id).await?;
-            self.with(OpenMode::ReadWrite, async |image| {
-                Ok(image.finish_snapshot_removals(&entries).await?)
-            })
-            .await?;
-        }
+        self.remove_all(session, &snapshots, SnapshotEntry::is_half_removed, force).await?;
         Ok(Reply::done(format!("{} of '{}' removed", count(snapshots.len(), "snapshot"), self.spec)))
     }
 
-    /// Removes the given snapshots. If any of them has clones or is protected, none is removed.
-    async fn remove_all(&self, session: &Session, snapshots: &[ImageSnapshot]) -> Result<()> {
+    /// Removes the given snapshots, and those that `also` selects. If any of them has clones or is protected, none is
+    /// removed.
+    async fn remove_all(
+        &self,
+        session: &Session,
+        snapshots: &[ImageSnapshot],
+        also: fn(&SnapshotEntry) -> bool,
+        force: bool,
+    ) -> Result<()> {
         for snapshot in snapshots {
             self.check_unused(session, snapshot).await?;
         }
         let scheduled = self.sets_of(session, snapshots).await?;
+        let mut entries = self.pool.snapshot_entries(&self.image_id).await?;
+        entries.retain(|entry| also(entry) || snapshots.iter().any(|it| entry.is_named(&it.name)));
+        if entries.is_empty() {
+            return Ok(());
+        }
+        if !force {
+            self.check_mirror_runs(&entries).await?;
+        }
         session.claimed()?;
+        if force {
+            self.warn_of_removal(session, &entries).await?;
+        } else if self.until_mirrored(&entries).await? {
+            // A snapshot may have gained a hold or a clone during the wait.
+            for snapshot in snapshots {
+                self.check_unused(session, snapshot).await?;
+            }
+        }
         // Reopen the clones first: a daemon that opened a clone before its parent was flattened may still read from
         // this snapshot.
         daemons::reopen_clones(session, &self.image_id).await?;
         let removed = self.with(OpenMode::ReadWrite, async |image| {
-            for snapshot in snapshots {
-                image.remove_snapshot(&snapshot.name).await.map_err(|error| self.refused(error))?;
+            for entry in &entries {
+                let kept = image.remove_unless_mirror_needs(&self.pool, entry, force).await;
+                if let Some(wait) = kept.map_err(|error| self.refused(error))? {
+                    return Err(self.needed_by_mirror(wait));
+                }
             }
             Ok(())
         });

@@ -1,8 +1,9 @@
-//! Removes a schedule's expired snapshots, unless they are held or being read.
+//! Removes a schedule's expired snapshots, unless they are held, being read, or needed by rbd-mirror.
 
 use std::time::Duration;
 
 use lus_map::operation::Operation;
+use lus_map::request::BEING_MIRRORED;
 use lus_map::snapshot_set::SnapshotSet;
 use lus_map::{LusMap, Schedule, Timestamp};
 use lus_map_store::{MapStore, SnapshotError};
@@ -35,10 +36,13 @@ pub(super) async fn expire(
         match store.expire_snapshot(&map, set).await {
             Ok(()) | Err(SnapshotError::InUse(_)) => {}
             Err(SnapshotError::Held(_)) if overdue < HOLD_GRACE => {}
-            // Ceph does not show which snapshot a client reads, so the newer ones wait too.
-            Err(error @ SnapshotError::BeingRead { .. }) => {
+            Err(SnapshotError::BeingRead { lu, why }) => {
                 let grace = schedule.every.duration().clamp(READER_GRACE.0, READER_GRACE.1);
-                return result.and(if overdue < grace { Ok(true) } else { Err(error.to_string()) });
+                result = result.and(if overdue < grace { Ok(true) } else { Err(format!("{lu}: {why}")) });
+                // Ceph does not show which snapshot another client reads, so the newer ones wait too.
+                if !why.starts_with(BEING_MIRRORED) {
+                    break;
+                }
             }
             Err(error) => result = result.and(Err(error.to_string())),
         }

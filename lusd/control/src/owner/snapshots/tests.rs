@@ -51,9 +51,17 @@ impl ImageSnapshots for Image {
         Box::pin(async { Ok((Vec::new(), false)) })
     }
 
-    fn remove<'a>(&'a self, name: &'a str) -> Boxed<'a, Result<(), Error>> {
+    fn remove<'a>(&'a self, name: &'a str) -> Boxed<'a, Result<Option<MirrorWait>, Error>> {
         self.snapshots.lock().remove(name);
-        Box::pin(async { Ok(()) })
+        Box::pin(async { Ok(None) })
+    }
+
+    fn mirror_wait<'a>(&'a self, _: &'a str) -> Boxed<'a, Result<Option<MirrorWait>, Error>> {
+        Box::pin(async { Ok(None) })
+    }
+
+    fn refusals(&self) -> Option<watch::Receiver<bool>> {
+        None
     }
 
     fn is_lock_owner(&self) -> Boxed<'_, Result<bool, Error>> {

@@ -39,11 +39,12 @@ pub(crate) fn lost(error: &StoreError) -> HealthCheck {
 /// # Errors
 /// The LU records cannot be read.
 pub(crate) async fn observe(session: &Session, map: &LusMap) -> Result<Observations> {
-    let (seen, (primary_twice, mirrored_clones), silent_commands) =
+    let (seen, mirror::Findings { primary_twice, mirrored_clones, resyncs }, silent_commands) =
         tokio::join!(observe_map(session, map), mirror::inspect(session, map), silent_commands(session, map));
     Ok(Observations {
         primary_twice,
         mirrored_clones,
+        resyncs,
         silent_commands: silent_commands.unwrap_or_default(),
         ..seen?
     })

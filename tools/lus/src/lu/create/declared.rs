@@ -190,7 +190,7 @@ impl<'a> Images<'a> {
             }
             return Ok(found);
         }
-        let (image_id, size) = match image::open_read_only(&pool, spec).await {
+        let (image_id, size) = match image::open_candidate(&pool, spec).await {
             Ok(image) => {
                 let seen = (image.id().to_owned(), image.size());
                 image.close().await?;

@@ -1,5 +1,6 @@
 //! `lus lu group snap ...`: crash-consistent snapshots of a disk group.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,7 +19,7 @@ use crate::cli::table::{Align, Column, table};
 use crate::cluster::session::Session;
 use crate::lu::disk::Disk;
 use crate::lu::hold::{HOLD_EXAMPLES, Tag};
-use crate::lu::snap::SnapCommand;
+use crate::lu::snap::{IgnoreMirror, SnapCommand};
 use crate::lu::{LuCommand, rollback};
 
 /// How long a failed attempt waits for the members' owners to remove its snapshots. A failover takes a few seconds.
@@ -65,12 +66,16 @@ pub(crate) enum GroupSnapCommand {
         /// Snapshot to remove
         #[arg(value_name = "NAME", value_parser = set_name)]
         snapshot: String,
+        #[command(flatten)]
+        force: IgnoreMirror,
     },
     /// Remove all snapshots of a disk group, unless any of them has clones
     Purge {
         /// Name of the disk group
         #[arg(value_name = "GROUP")]
         group: GroupName,
+        #[command(flatten)]
+        force: IgnoreMirror,
     },
     /// Keep a snapshot of a disk group from being removed, as during a backup
     #[command(after_long_help = HOLD_EXAMPLES)]
@@ -118,12 +123,14 @@ impl GroupSnapCommand {
                 let (map, _) = find_group(session, group).await?;
                 Ok(list(&map, &all_sets(session, group).await?))
             }
-            Self::Rm { group, snapshot } => match remove(session, group, Some(snapshot)).await? {
-                0 => Err(no_such_snapshot(group, snapshot)),
-                _ => Ok(Reply::done(format!("snapshot '{group}@{snapshot}' removed"))),
-            },
-            Self::Purge { group } => {
-                let removed = count(remove(session, group, None).await?, "snapshot");
+            Self::Rm { group, snapshot, force } => {
+                match remove(session, group, Some(snapshot), *force).await? {
+                    0 => Err(no_such_snapshot(group, snapshot)),
+                    _ => Ok(Reply::done(format!("snapshot '{group}@{snapshot}' removed"))),
+                }
+            }
+            Self::Purge { group, force } => {
+                let removed = count(remove(session, group, None, *force).await?, "snapshot");
                 Ok(Reply::done(format!("{removed} of disk group '{group}' removed")))
             }
             Self::Hold { group, snapshot, tag } => tag.hold_group(session, group, snapshot).await,
@@ -255,7 +262,12 @@ async fn create(session: &Session, name: &GroupName, snapshot: &str) -> Result<R
 
 /// Removes the group's snapshots with this name, or all of them, including those whose removal was interrupted. Needs
 /// no daemon. Returns their number.
-async fn remove(session: &Session, name: &GroupName, wanted: Option<&str>) -> Result<usize> {
+async fn remove(
+    session: &Session,
+    name: &GroupName,
+    wanted: Option<&str>,
+    force: IgnoreMirror,
+) -> Result<usize> {
     let (map, group) = find_group(session, name).await?;
     disk_group::check_no_rollback(&group)?;
     let mut sets = all_sets(session, name).await?;
@@ -271,6 +283,18 @@ async fn remove(session: &Session, name: &GroupName, wanted: Option<&str>) -> Re
             }
         }
     }
+    // On a mirrored disk, an older snapshot can keep a newer one from being removed.
+    sets.sort_by_key(|set| (set.sequence, set.created));
+    if !force.yes {
+        let names = BTreeSet::from_iter(sets.iter().map(SnapshotSet::image_snapshot));
+        for id in BTreeSet::from_iter(sets.iter().flat_map(members).map(|lu| lu.id)) {
+            let disk = Disk::of_id(session, &id).await?;
+            // The removal reports an image that cannot be read.
+            let Ok(mut entries) = disk.pool.snapshot_entries(&disk.image_id).await else { continue };
+            entries.retain(|entry| names.contains(&entry.name));
+            disk.check_mirror_runs(&entries).await?;
+        }
+    }
     let catalog = session.store().snapshots();
     for (number, set) in sets.iter().enumerate() {
         if sets.len() > 1 {
@@ -281,7 +305,8 @@ async fn remove(session: &Session, name: &GroupName, wanted: Option<&str>) -> Re
             error => Failure::new(Errno::EBUSY, error.to_string()),
         })?;
         for lu in members(set) {
-            let remove = LuCommand::Snap(SnapCommand::Rm { lu: lu.name(), snapshot: set.image_snapshot() });
+            let remove =
+                LuCommand::Snap(SnapCommand::Rm { lu: lu.name(), snapshot: set.image_snapshot(), force });
             match Box::pin(remove.run(session)).await {
                 Err(failure) if failure.errno != Errno::ENOENT => return Err(failure),
                 _ => {}

@@ -1,0 +1,38 @@
+//! The mark on a mirrored image whose copy at another site may be wrong.
+//!
+//! It is image metadata, so rbd-mirror takes it to the copy together with the change that caused it. It names the image's
+//! global ID, so it does not apply to a clone, or once mirroring was disabled and enabled again.
+
+use crate::{ImageHeader, Pool, Result};
+
+/// The metadata key of the mark. Its value is `GLOBAL_ID IMAGE_ID CAUSE`.
+pub const RESYNC_KEY: &str = "lus_resync";
+
+/// The content of the mark.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ResyncMark<'a> {
+    /// The ID of the image that was changed. Its copy has another ID.
+    pub image_id: &'a str,
+    /// The change, such as "a rollback".
+    pub cause: &'a str,
+}
+
+impl ImageHeader {
+    /// The mark of the image with this global ID. The header must have been read with [`RESYNC_KEY`].
+    pub fn resync_mark(&self, global_id: &str) -> Option<ResyncMark<'_>> {
+        let (marked, rest) = self.metadata.get(RESYNC_KEY)?.split_once(' ')?;
+        let (image_id, cause) = rest.split_once(' ')?;
+        (marked == global_id).then_some(ResyncMark { image_id, cause })
+    }
+}
+
+impl Pool {
+    /// Marks an image, if it is mirrored. Call this before the change that `cause` names.
+    ///
+    /// # Errors
+    /// Any RADOS error.
+    pub async fn mark_for_resync(&self, image_id: &str, cause: &str) -> Result<()> {
+        let Some(global_id) = self.mirror_ids().await?.remove(image_id) else { return Ok(()) };
+        self.set_image_metadata(image_id, RESYNC_KEY, Some(&format!("{global_id} {image_id} {cause}"))).await
+    }
+}
