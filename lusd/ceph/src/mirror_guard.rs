@@ -120,7 +120,8 @@ impl Image {
             _ => self.remove_snapshot(&entry.name).await?,
         }
         // The check and the removal are not atomic, so a transfer may have begun between them.
-        if self.mirror_wait(pool, &[entry.id]).await? == Some(MirrorWait::Transfer) {
+        let after = self.mirror_wait(pool, &[entry.id]).await;
+        if matches!(after, Ok(Some(MirrorWait::Transfer)) | Err(_)) {
             pool.mark_for_resync(self.id(), CAUSE).await?;
         }
         Ok(None)

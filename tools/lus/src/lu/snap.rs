@@ -275,9 +275,13 @@ impl Disk {
         if force {
             self.warn_of_removal(session, &entries).await?;
         } else if self.until_mirrored(&entries).await? {
-            // A snapshot may have gained a hold or a clone during the wait.
+            // A snapshot may have gained a hold or a clone during the wait, or be gone, as rbd-mirror's sync point is.
+            let current = self.pool.snapshot_entries(&self.image_id).await?;
+            entries.retain(|entry| current.iter().any(|it| it.id == entry.id && it.name == entry.name));
             for snapshot in snapshots {
-                self.check_unused(session, snapshot).await?;
+                if entries.iter().any(|entry| entry.is_named(&snapshot.name)) {
+                    self.check_unused(session, snapshot).await?;
+                }
             }
         }
         // Reopen the clones first: a daemon that opened a clone before its parent was flattened may still read from
