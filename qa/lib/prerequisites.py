@@ -33,6 +33,7 @@ EXTRA: dict[str, tuple[Group, ...]] = {
     "cephadm": (*_SYSTEM, packages.BUILD),
     "container-build": (_named("mmdebstrap"), {"podman": "podman", "crun": "crun"}),
     "daemon": (_named("prometheus"),),
+    "differential": (packages.MIRROR,),
     "from-source": (packages.BUILD,),
     "host-test": (packages.VM,),
     "import-tgt": (packages.VM, _named("tgt", "tgt-rbd")),

@@ -99,6 +99,8 @@ class Iscsi(Path):
             process.stdin.close()
             await asyncio.sleep(0)
             await process.communicate()
+            with contextlib.suppress(ConnectionError):
+                await process.stdin.wait_closed()
 
     async def read(self, offset: int, size: int) -> bytes:
         return await self._execute(struct.pack(">BxQI2x", 0x88, offset // BLOCK, size // BLOCK), size=size)
@@ -152,9 +154,14 @@ class Nvme(Path):
         await self._execute(READ, 0, BLOCK, b"", nsid)
 
     async def _execute(self, opcode: int, offset: int, size: int, data: bytes, nsid: int = 1) -> bytes:
+        return await self.command(opcode, (offset // BLOCK, 0, size // BLOCK - 1), data, size, nsid)
+
+    async def command(self, opcode: int, dwords: tuple[int, ...], data: bytes = b"", size: int = 0, nsid: int = 1) -> bytes:
+        """Sends `data` or receives `size` bytes. `dwords` begin at dword 10."""
+
         def send(tag: int) -> None:
             self._outgoing[tag] = data
-            self._io.write(nvme_host.capsule(tag, opcode, nsid, (offset // BLOCK, 0, size // BLOCK - 1), data if size <= self._max_in_capsule else b"", size))
+            self._io.write(nvme_host.capsule(tag, opcode, nsid, dwords, data if len(data) <= self._max_in_capsule else b"", len(data) or size))
 
         error, received = await self._request(send)
         if error:

@@ -1,0 +1,1 @@
+"""The modules of qa/checks/differential. README.md explains the model."""
