@@ -17,7 +17,10 @@ const METADATA_KEY: &str = "lus_journal";
 impl Image {
     /// Checks that a mirrored journal has room for a maintenance operation. librbd ignores a refused entry
     /// (`Journal::append_op_event`), so the other site would never learn of the operation.
-    pub(crate) async fn require_room_in_journal(&self) -> Result<()> {
+    ///
+    /// # Errors
+    /// ENOSPC.
+    pub async fn require_room_in_journal(&self) -> Result<()> {
         if self.features().await?.contains(Features::JOURNALING)
             && self.mirror_state().await? == MirrorState::Primary
         {
@@ -37,9 +40,8 @@ impl Image {
         let width = width.ok_or(Error::Malformed { object, what: "journal header" })?;
         self.call("rbd_flush", move |inner| {
             // SAFETY: live handle.
-            (0..width).try_for_each(|_| {
-                check("rbd_flush", inner.name(), unsafe { sys::rbd_flush(inner.raw()) }).map(drop)
-            })
+            let flush = || unsafe { sys::rbd_flush(inner.raw()) };
+            (0..width).try_for_each(|_| check("rbd_flush", inner.name(), flush()).map(drop))
         })
         .await?;
         // librbd stores the positions at once after a maintenance operation, and otherwise only after 5 s.

@@ -233,8 +233,11 @@ async fn preflight(session: &Session, disk: &Disk) -> Result<()> {
         ));
     }
     session.claimed()?;
-    disk.with(OpenMode::ReadOnly, async |image| image::check_servable(&disk.pool, image, &disk.spec).await)
-        .await?;
+    disk.with(OpenMode::ReadOnly, async |image| {
+        image.require_room_in_journal().await?;
+        image::check_servable(&disk.pool, image, &disk.spec).await
+    })
+    .await?;
     if !disk.lu.released
         && !disk
             .pool
