@@ -66,6 +66,7 @@ RULES: tuple[tuple[tuple[str, ...], tuple[str, ...]], ...] = (
     (("qa/suites/lus/*",), ("suite {}",)),
     (("qa/tasks/*", "qa/workunits/*", "qa/lus/*", "qa/lib/teuth/*", "qa/run"), ("suite *", "qa runner")),
     (("qa/released/*", "qa/lib/released_state.py"), ("qa released",)),
+    (("qa/released/*", "tools/lus/spec/src/*", "tools/monitoring/*", "lus-map/src/health/code.rs", "lusd/src/config/options.rs"), ("qa interfaces",)),
     (("qa/interfaces/*", "qa/lib/stable_names.py", "tools/lus/spec/src/schema.rs"), ("qa interfaces",)),
     (("qa/fuzz/*",), ("fuzz",)),
     (("qa/micro/*", "qa/bench/micro*"), ("microbench",)),

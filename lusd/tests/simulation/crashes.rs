@@ -132,7 +132,7 @@ fn simulate(run: impl Future<Output = ()>) {
 fn assert_contained(bug: Bug, seconds: u32, expected: std::ops::RangeInclusive<usize>) {
     for (daemons, is_first_lost) in [(1, false), (2, false), (2, true), (3, false), (3, true)] {
         let bug = Bug { is_first_lost, ..bug };
-        println!("{daemons} daemons, {bug:?}");
+        eprintln!("{daemons} daemons, {bug:?}");
         simulate(async {
             let world = suffer(daemons, bug, seconds).await;
             assert_suspended(&world, bug.lus);

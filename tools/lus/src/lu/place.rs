@@ -98,6 +98,14 @@ pub(super) fn confirm_data_loss(map: &LusMap, name: &LuName, to: &DaemonId, real
     ))
 }
 
+/// Ends the suspension of an LU that has crashed daemons.
+///
+/// # Errors
+/// ENOENT.
+pub(super) async fn resume(session: &Session, name: &LuName) -> Result<Reply> {
+    Ok(session.change(|map, origin| change::crash::resume(map, origin, name)).await?.into_reply())
+}
+
 #[cfg(test)]
 mod tests {
     use lus_map::Backend;
@@ -136,12 +144,4 @@ mod tests {
         let ended = then(&map, |map, origin| change::daemon::retire(map, origin, (&key.id, key.up_from)));
         assert!(confirm_data_loss(&ended, &ram, &b, false).is_ok(), "the data is already lost");
     }
-}
-
-/// Ends the suspension of an LU that has crashed daemons.
-///
-/// # Errors
-/// ENOENT.
-pub(super) async fn resume(session: &Session, name: &LuName) -> Result<Reply> {
-    Ok(session.change(|map, origin| change::crash::resume(map, origin, name)).await?.into_reply())
 }
