@@ -65,8 +65,7 @@ RULES: tuple[tuple[tuple[str, ...], tuple[str, ...]], ...] = (
     (("qa/checks/*",), ("qa {}",)),
     (("qa/suites/lus/*",), ("suite {}",)),
     (("qa/tasks/*", "qa/workunits/*", "qa/lus/*", "qa/lib/teuth/*", "qa/run"), ("suite *", "qa runner")),
-    (("qa/released/*", "qa/lib/released_state.py"), ("qa released",)),
-    (("qa/released/*", "tools/lus/spec/src/*", "tools/monitoring/*", "lus-map/src/health/code.rs", "lusd/src/config/options.rs"), ("qa interfaces",)),
+    (("qa/released/*", "qa/lib/released_state.py"), ("qa released", "qa interfaces")),
     (("qa/interfaces/*", "qa/lib/stable_names.py", "tools/lus/spec/src/schema.rs"), ("qa interfaces",)),
     (("qa/fuzz/*",), ("fuzz",)),
     (("qa/micro/*", "qa/bench/micro*"), ("microbench",)),
@@ -140,6 +139,7 @@ WRITTEN_FOR: tuple[tuple[tuple[str, ...], tuple[str, ...]], ...] = (
     (("lusd/block/src/reserve*", "doc/hosts/clusters.md"), ("suite platforms watchdogs",)),
     (("tools/lus/src/access/host/test*", "*/host_test*", "lusd/block/src/stats/scratch.rs", "lusd/tasks/src/task_set/end.rs"), ("qa host-test",)),
     (("lusd/rbd/src/*", "lusd/ceph/src/pool_space.rs", "lusd/ceph/src/full_probe.rs", "lusd/ceph/src/journal.rs"), ("qa full-pool",)),
+    (("tools/lus/spec/src/*", "tools/monitoring/*", "lus-map/src/health/code.rs", "lusd/src/config/options.rs"), ("qa interfaces",)),
     (("lusd/ceph/src/pending.rs", "tools/lus/src/cli/timeout.rs"), ("qa ceph-timeout",)),
 )
 
