@@ -1,6 +1,6 @@
 //! The rules of the targets, hosts, mappings and disks that were removed.
 //!
-//! They are stored beside the map, because daemons do not need them, and so that they survive a restore.
+//! The entries are stored beside the map, because daemons do not need them, and so that they survive a restore.
 //!
 //! ```text
 //!   add_removals, store ─► commit the map ─► drop_returns, store

@@ -17,7 +17,7 @@ use crate::value::time::Timestamp;
 const BATCHES: u32 = 4;
 /// The time between batches. The last one opens before commands stop waiting for an owner, after 15 s.
 const BATCH_INTERVAL: Duration = Duration::from_millis(2500);
-/// The same after [`FAST_ROUNDS`] crashes.
+/// The interval between batches after [`FAST_ROUNDS`] crashes.
 const SLOW_BATCH_INTERVAL: Duration = Duration::from_secs(10);
 
 impl LusMap {

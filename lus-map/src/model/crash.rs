@@ -37,18 +37,18 @@ pub(crate) const FOUND_MAX: usize = 4;
 /// stops delaying LUs.
 pub(crate) const FAST_ROUNDS: u32 = 15;
 
-/// What an LU was doing when its daemon crashed.
+/// The state of an LU when its daemon crashed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Activity {
-    /// It was waiting for its batch, and was not open.
+    /// The LU was waiting for its batch, and was not open.
     Waiting,
-    /// It was open.
+    /// The LU was open.
     Idle,
-    /// It was being opened, or had I/O in flight or just before.
+    /// The LU was being opened, or had I/O in flight or just before.
     Busy,
 }
 
-/// What a crashing daemon knows. IDs are plain numbers, so that a signal handler can serialize it without allocating.
+/// The report of a crashing daemon. IDs are plain numbers, so that a signal handler can serialize it without allocating.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Evidence {
     /// The Ceph cluster.

@@ -1,6 +1,6 @@
 //! The mark on a mirrored image whose copy at another site may be wrong.
 //!
-//! It is image metadata, so rbd-mirror takes it to the copy together with the change that caused it. It names the image's
+//! The mark is image metadata, so rbd-mirror takes it to the copy together with the change that caused it. It names the image's
 //! global ID, so it does not apply to a clone, or once mirroring was disabled and enabled again.
 
 use crate::{ImageHeader, Pool, Result};

@@ -384,7 +384,7 @@ impl Session {
     /// Reads the restrictions of the removed targets, hosts, mappings and disks.
     ///
     /// # Errors
-    /// They cannot be read. The error for a damaged object has the command that discards it.
+    /// Any read error. The error for a damaged object has the command that discards it.
     pub(crate) async fn remembered(&self) -> Result<Remembered> {
         self.store.remembered().await.map_err(|error| match error {
             StoreError::Record { .. } => {
