@@ -146,7 +146,11 @@ impl Secrets {
     /// has, is withdrawn only for those that lost it.
     pub fn returning_in(&self, next: &Self) -> Vec<ReturningKey> {
         let mut new = next.keys_not_in(self);
-        new.retain(|key| self.withdrawn.latest(key.fingerprint).is_some());
+        // Thousands of hosts can share one key, and each lookup visits all its entries.
+        let distinct = BTreeSet::from_iter(new.iter().map(|key| key.fingerprint));
+        let latest =
+            BTreeMap::from_iter(distinct.into_iter().filter_map(|it| Some((it, self.withdrawn.latest(it)?))));
+        new.retain(|key| latest.contains_key(&key.fingerprint));
         if new.is_empty() {
             return Vec::new();
         }
@@ -154,7 +158,7 @@ impl Secrets {
         let in_use = BTreeSet::from_iter(in_use.iter().map(|key| key.fingerprint));
         let returning = new.into_iter().filter_map(|key| {
             let of_others =
-                self.withdrawn.latest(key.fingerprint).filter(|_| !in_use.contains(&key.fingerprint));
+                latest.get(&key.fingerprint).copied().filter(|_| !in_use.contains(&key.fingerprint));
             let withdrawn = self.withdrawn.0.get(&entry(&key)).copied().or(of_others)?;
             Some(ReturningKey {
                 id: self.key_id(key.fingerprint),
