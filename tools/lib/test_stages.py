@@ -169,7 +169,7 @@ class Simulate(InFolder):
 
     def test_all_prints_each_random_seed_and_stops_at_a_failure(self):
         seeds = self.folder / "seeds"
-        (self.folder / "cargo").write_text(f'#!/bin/sh\ncase "$*" in *--list | *--lib*) exit;; esac\necho $LUS_SIM_SEED >>{seeds}\n[ $(wc -l <{seeds}) != 3 ]\n')
+        (self.folder / "cargo").write_text(f'#!/bin/sh\ncase "$*" in *--list|*--lib*) exit;; esac\necho $LUS_SIM_SEED >>{seeds}\n[ $(wc -l <{seeds}) != 3 ]\n')
         (self.folder / "cargo").chmod(0o755)
         environment = {**os.environ, "PATH": f"{self.folder}:{os.environ['PATH']}"}
         done = subprocess.run([tiers.QA / "simulate", "--all", "--minutes", "5"], env=environment, capture_output=True, text=True)
