@@ -209,18 +209,34 @@ impl<'a> Comparison<'a> {
     }
 
     /// Compares the way of `audience` to a disk, through the mapping `new`, with its former way.
-    fn of_mapping(
+    fn of_mapping(&self, audience @ (_, host): Audience<'a>, is_new: bool, new: &LunMapping) -> Vec<Ended> {
+        if let Some(old) = self.before.mapping(audience, new.lu).filter(|_| !is_new) {
+            return Holder::of_mapping(self.before.map, old)
+                .map(|old| self.compare_mappings(&old, new))
+                .unwrap_or_default();
+        }
+        let [likely, certain] = [true, false].map(|presumes| self.routes_of(audience, new.lu, presumes));
+        let mut ends = self.of_routes(audience, &likely, new);
+        // A mapping for all hosts may date from the host's absence, so it does not show that the host could write.
+        if host.is_some() && certain != likely {
+            let hidden = self.of_routes(audience, &certain, new);
+            ends.extend(hidden.into_iter().filter(|it| it.restriction == Restriction::ReadOnly));
+        }
+        ends
+    }
+
+    fn compare_mappings(&self, old: &Holder, new: &LunMapping) -> Vec<Ended> {
+        Holder::of_mapping(self.after.map, new).map(|it| self.compare(old, &it)).unwrap_or_default()
+    }
+
+    /// Compares the mapping `new` with the closest of the former `routes`.
+    fn of_routes(
         &self,
         audience @ (target, host): Audience<'a>,
-        is_new: bool,
+        routes: &[(&Iqn, &Holder)],
         new: &LunMapping,
     ) -> Vec<Ended> {
-        let successor = || Holder::of_mapping(self.after.map, new);
-        let compare = |old: &Holder| successor().map(|it| self.compare(old, &it)).unwrap_or_default();
-        if let Some(old) = self.before.mapping(audience, new.lu).filter(|_| !is_new) {
-            return Holder::of_mapping(self.before.map, old).iter().flat_map(compare).collect();
-        }
-        let routes = self.routes_of(audience, new.lu);
+        let compare = |old: &Holder| self.compare_mappings(old, new);
         // In the same target, the rules of the target and of the host have been compared already.
         if let Some((_, old)) = routes.iter().find(|(through, _)| *through == target) {
             return compare(old);
@@ -237,15 +253,19 @@ impl<'a> Comparison<'a> {
             Vec::from_iter(logins.chain(compare(old)).filter(|it| it.restriction.denies() || !stays))
         };
         let widened = |ends: &Vec<Ended>| ends.iter().filter(|it| !it.is_covered).count();
-        routes.into_iter().map(through).min_by_key(widened).unwrap_or_default()
+        routes.iter().copied().map(through).min_by_key(widened).unwrap_or_default()
     }
 
-    /// The mappings through which the host has `lu`, or else had it last, each after its target.
-    fn routes_of(&self, (target, host): Audience<'a>, lu: LuId) -> Vec<(&Iqn, &Holder)> {
+    /// The mappings through which the host has `lu`, or else had it last, each after its target. With `presumes`, they
+    /// include the mappings for all hosts that it may have had.
+    fn routes_of(&self, (target, host): Audience<'a>, lu: LuId, presumes: bool) -> Vec<(&Iqn, &Holder)> {
         let routes = self.routes.get_or_init(|| self.index_routes());
         let of =
             |host| routes.get(&(lu, host)).into_iter().flatten().filter_map(|it| Some((it.target()?, it)));
         let applies = |(through, shared): &(&Iqn, &Holder)| {
+            if !presumes {
+                return self.before.admits((through, host)) && self.before.rules(shared).is_some();
+            }
             self.before.admits((through, host))
                 || self.remembered.rules(&login_holder((through, host))).is_some()
                 || self.after.map.target(through).is_none()

@@ -139,6 +139,21 @@ fn read_only_host_cannot_write_through_a_mapping_for_all_hosts_or_an_open_target
 }
 
 #[test]
+fn read_only_host_cannot_write_after_its_target_was_renamed_and_shared_the_disk() {
+    let entry = |writes| Some(HostEntry { rule: 1, own: [Some(writes), None], ..HostEntry::default() });
+    let mut client = Client::new(Site { hosts: [entry(false), entry(true)], ..Site::default() }.build());
+    let mut old = target();
+    for name in ["nqn.second", "nqn.third"] {
+        let new: Iqn = name.parse().unwrap();
+        assert!(client.send(|map, origin| change::target::remove(map, origin, &old, true)));
+        assert!(client.send(|map, origin| change::target::create(map, origin, &new, false)));
+        assert!(client.attach(&new, None, 0) && client.add_host(&new, 1));
+        assert!(!client.add_host(&new, 0), "{name}");
+        old = new;
+    }
+}
+
+#[test]
 fn lifted_rule_does_not_return() {
     let mut client = with_host(HostEntry { rule: 1, own: [Some(true), None], ..HostEntry::default() });
     for is_kept in [true, false] {
