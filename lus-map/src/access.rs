@@ -22,7 +22,7 @@ mod widening;
 use std::collections::{BTreeMap, BTreeSet};
 
 pub use self::holder::{Disk, Holder};
-pub use self::reinstate::{Reinstatement, reinstate};
+pub use self::reinstate::{Reinstatement, is_returning_limit, reinstate, with_limits};
 pub use self::remembered::{REMEMBERED_BYTES_MAX, REMEMBERED_MAX, REMEMBERED_OBJECT, Remembered, Removal};
 pub use self::revocation::{DiskLoss, revoked_lus};
 pub use self::rules::{Restriction, Rules};

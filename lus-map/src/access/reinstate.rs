@@ -65,6 +65,47 @@ pub fn reinstate(
     })
 }
 
+/// Whether `ended` is a limit that [`with_limits`] can give back.
+pub fn is_returning_limit(before: &Access<'_>, after: &Access<'_>, ended: &Ended) -> bool {
+    matches!(ended.restriction, Restriction::Limits(_))
+        && place(before, after, ended).is_some_and(|it| is_unlimited(after.map, &it))
+}
+
+/// Extends `change`, one of the steps of a file, by those of the returning `limits` whose host or disk exists after it.
+///
+/// # Errors
+/// As [`reinstate`].
+pub fn with_limits(map: &LusMap, change: Change, limits: &[Ended]) -> Result<Change, Refusal> {
+    let (Change::Make { increment, message }, false) = (&change, limits.is_empty()) else {
+        return Ok(change);
+    };
+    let steps = [true, false].into_iter().map(|is_first| {
+        move |map: &LusMap, origin: &Origin| {
+            if is_first {
+                return Ok(Change::Make { increment: increment.clone(), message: String::new() });
+            }
+            let mut draft = Draft::new(map, origin);
+            let mut seen = BTreeSet::new();
+            for it in
+                limits.iter().filter(|it| is_unlimited(map, &it.successor) && seen.insert(&it.successor))
+            {
+                restrict(&mut draft, map, &it.successor, &it.restriction);
+            }
+            draft.finish(String::new(), String::new())
+        }
+    });
+    together(map, &increment.origin, &increment.why, message, steps)
+}
+
+/// Whether `holder` has an entry that can have limits, and has none.
+fn is_unlimited(map: &LusMap, holder: &Holder) -> bool {
+    match holder {
+        Holder::Host(target, host) => map.host(target, host).is_some_and(|it| it.limits.is_none()),
+        Holder::Disk(disk) => map.lu(&disk.id).is_some_and(|it| it.limits.is_none()),
+        Holder::Target(_) | Holder::Mapping(..) => false,
+    }
+}
+
 /// The entry that can take the restriction, if there is one.
 fn place(before: &Access<'_>, after: &Access<'_>, ended: &Ended) -> Option<Holder> {
     let Ended { holder, successor, .. } = ended;

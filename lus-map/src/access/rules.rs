@@ -140,7 +140,7 @@ impl Restriction {
     }
 
     /// Whether the restriction rejects requests. One that only delays them neither widens nor revokes access by a change.
-    pub(super) fn denies(&self) -> bool {
+    pub fn denies(&self) -> bool {
         match self {
             Self::HostList | Self::Sources(_) | Self::Portals(_) | Self::Tls | Self::Key | Self::ReadOnly => {
                 true

@@ -31,6 +31,13 @@ pub struct Ended {
     pub is_covered: bool,
 }
 
+impl Ended {
+    /// Whether a request passes that the restriction has rejected. Only that may need a confirmation.
+    pub fn widens(&self) -> bool {
+        !self.is_covered && self.restriction.denies()
+    }
+}
+
 /// One way in which a change gives more access. The host `None` stands for any unlisted host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Widening {
@@ -44,7 +51,7 @@ pub enum Widening {
 
 /// Lists the ways in which `after` gives more access than `before`.
 pub fn widenings(before: &Access<'_>, after: &Access<'_>, remembered: &Remembered) -> Vec<Widening> {
-    let ends = ended(before, after, remembered).into_iter().filter(|it| !it.is_covered);
+    let ends = ended(before, after, remembered).into_iter().filter(Ended::widens);
     let mut found = Vec::from_iter(ends.map(|it| Widening::Ends(Box::new(it))));
     for &audience in before.audiences().union(&after.audiences()).filter(|it| after.admits(**it)) {
         let ((target, host), old) = (audience, before.login_rules(audience.0, audience.1));
@@ -252,7 +259,9 @@ impl<'a> Comparison<'a> {
             let stays = self.after.admits((other, host)) && self.after.rules(old).is_some();
             Vec::from_iter(logins.chain(compare(old)).filter(|it| it.restriction.denies() || !stays))
         };
-        let widened = |ends: &Vec<Ended>| ends.iter().filter(|it| !it.is_covered).count();
+        let widened = |ends: &Vec<Ended>| {
+            (ends.iter().filter(|it| it.widens()).count(), ends.iter().filter(|it| !it.is_covered).count())
+        };
         routes.iter().copied().map(through).min_by_key(widened).unwrap_or_default()
     }
 

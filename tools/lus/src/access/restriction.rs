@@ -16,7 +16,7 @@ Examples:
     lus restriction rm --host iqn.1994-05.com.redhat:web1
 
 LUS remembers the restrictions of each target, host, mapping and disk that is removed. When it is added again, the REST API \
-gives them back, and lus apply and lus import need a confirmation to omit them. See doc/security.md.";
+gives them back, and lus apply and lus import need a confirmation to omit any but limits. See doc/security.md.";
 
 const COLUMNS: [Column; 5] = [
     ("TARGET", Align::Left),

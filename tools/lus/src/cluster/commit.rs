@@ -164,10 +164,7 @@ impl Attempt<'_> {
         let next = with_keys(secrets.unwrap_or(&Secrets::new(Default::default())))?;
         let left = ended(old, &Access::new(&self.after()?, next.as_ref().or(secrets)), remembered);
         check(&left)?;
-        let returned = Vec::from_iter(ends.iter().filter(|it| !left.contains(it)).map(Ended::to_string));
-        self.notes.extend(
-            (!returned.is_empty()).then(|| format!("this keeps {}", first_few(returned.into_iter()))),
-        );
+        self.notes.extend(protection::kept(ends.iter().filter(|it| !left.contains(it))));
         if next.is_some() {
             self.session.change_secrets(with_keys).await?;
             self.notes.push("the secret is random until you set or remove it".to_owned());

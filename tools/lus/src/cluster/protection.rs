@@ -17,7 +17,13 @@ pub(crate) fn list(heading: &str, widenings: impl IntoIterator<Item = impl Displ
 
 /// Like [`list`], for the `ended` restrictions that widen access.
 pub(crate) fn list_ended<'a>(heading: &str, ended: impl IntoIterator<Item = &'a Ended>) -> Option<String> {
-    list(heading, ended.into_iter().filter(|it| !it.is_covered).map(|it| format!("ends {it}")))
+    list(heading, ended.into_iter().filter(|it| it.widens()).map(|it| format!("ends {it}")))
+}
+
+/// Names the restrictions that return with their host or disk.
+pub(crate) fn kept<'a>(returned: impl IntoIterator<Item = &'a Ended>) -> Option<String> {
+    let names = Vec::from_iter(returned.into_iter().map(Ended::to_string));
+    (!names.is_empty()).then(|| format!("this keeps {}", first_few(names.into_iter())))
 }
 
 /// Describes the restrictions `ended`, and the schedules that `before` has and `after` lacks. Long lists are cut for

@@ -25,7 +25,7 @@ use std::collections::HashMap;
 use std::path::PathBuf;
 
 use clap::{Args, ValueEnum};
-use lus_map::access::{Access, Ended, ended};
+use lus_map::access::{Access, Ended, ended, is_returning_limit, with_limits};
 use lus_map::change::lu::AddLu;
 use lus_map::{
     Backend, Change, Credentials, ImageSpec, Iqn, Lu, LuId, LuName, LusMap, Network, PhysicalBlockSize,
@@ -177,8 +177,14 @@ impl ImportArgs {
         let stored = secrets.unwrap_or_else(|| Secrets::new(Default::default()));
         let with_new = with_credentials(&stored, &chaps)?;
         let after = Access::new(&next, with_new.as_ref().or(Some(&stored)));
-        let ends = ended(&Access::new(&map, Some(&stored)), &after, &session.remembered().await?);
-        let warning = self.confirm(&ends, returning.flatten())?;
+        let before = Access::new(&map, Some(&stored));
+        let (limits, mut ends): (Vec<_>, Vec<_>) = ended(&before, &after, &session.remembered().await?)
+            .into_iter()
+            .partition(|it| is_returning_limit(&before, &after, it));
+        let mut warning = self.confirm(&ends, returning.flatten())?;
+        ends.retain(|it| !it.restriction.denies());
+        warning.extend(protection::warning(&ends, &map, &next));
+        warning.extend(protection::kept(&limits));
         let report = |reply| warning.iter().fold(add_notes(reply, &plan), Reply::note);
         let content = format!(
             "{}, {}, {}, {}",
@@ -206,8 +212,10 @@ impl ImportArgs {
         let of_tls = tls_keys.into_iter().map(|(host, _)| Subject::Host(host.target, host.initiator));
         record_events(session, chaps.into_iter().map(|(subject, _)| subject).chain(of_tls), "import").await;
         for step in batches(&intents) {
-            made |=
-                session.change(|map, origin| batch_change(map, origin, &why, step, &logins)).await?.modified;
+            let changed = session.change(|map, origin| {
+                with_limits(map, batch_change(map, origin, &why, step, &logins)?, &limits)
+            });
+            made |= changed.await?.modified;
         }
         let mut reply = report(Reply::data("", self.json(&plan)));
         let map = session.map().await?;

@@ -46,9 +46,7 @@ fn apply_names_the_restrictions_that_a_returning_host_lacks() {
         run(&f, &format!("host auth set {TARGET} {HOST}"));
         apply(&f, &json!({"version": 1}), "").data();
         let refused = apply(&f, &site(target, bare.clone()), "--confirm data-loss");
-        for name in
-            ["address rule", "portal restriction", "limits (100 IOPS)", "authentication", "read-only mapping"]
-        {
+        for name in ["address rule", "portal restriction", "authentication", "read-only mapping"] {
             assert!(refused.failure(1).contains(name), "{name}: {refused:?}");
         }
         let planned = apply(&f, &site(target, bare.clone()), "--dry-run -f json");
@@ -56,6 +54,22 @@ fn apply_names_the_restrictions_that_a_returning_host_lacks() {
         apply(&f, &site(target, host.clone()), options).data();
         assert_eq!(f.lus("restriction ls --lu null:a -f json").json(), json!([]));
         run(&f, "restriction rm --all --if-exists");
+    }
+}
+
+#[test]
+fn remembered_limits_need_no_confirmation_and_return_unless_the_file_ends_them() {
+    let (f, file) = (Fixture::new(), tempfile::NamedTempFile::new().unwrap());
+    let site = |host: Value| json!({"targets": [{"name": TARGET, "hosts": [host]}]});
+    let (bare, lifted) = (json!({"name": HOST}), json!({"name": HOST, "limits": "none"}));
+    for (host, options, verb) in [(&bare, "", "keeps"), (&bare, " --prune", "ends"), (&lifted, "", "ends")] {
+        apply(&f, &site(json!({"name": HOST, "limits": {"iops": 100}})), "").data();
+        let limited = f.lus("export -f json").json();
+        run(&f, &format!("host rm {TARGET} {HOST}"));
+        fs::write(&file, site(host.clone()).to_string()).unwrap();
+        let said = run(&f, &format!("apply -i {}{options}", file.path().display()));
+        assert!(said.contains(&format!("this {verb} the limits (100 IOPS)")), "{said}");
+        assert_eq!(f.lus("export -f json").json()["targets"] == limited["targets"], verb == "keeps");
     }
 }
 
@@ -82,6 +96,13 @@ fn import_names_a_remembered_restriction_until_it_is_dropped() {
     f.lus("restriction rm").failure(22);
     f.lus(&format!("restriction rm --target {RENAMED}")).failure(2);
     run(&f, &format!("restriction rm --host {HOST}; restriction rm --all --if-exists; {import}"));
+    run(
+        &f,
+        &format!(
+            "host limit {TARGET} {HOST} --iops 100; target rm {TARGET} --yes-i-really-mean-it; {import}"
+        ),
+    );
+    assert_eq!(f.lus(&format!("host ls {TARGET} -f json")).json()[0]["limits"]["iops"], 100);
 }
 
 #[test]

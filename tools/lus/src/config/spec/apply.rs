@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeSet, HashMap};
 
-use lus_map::access::{Access, ended};
+use lus_map::access::{Access, Ended, ended, is_returning_limit, with_limits};
 use lus_map::operation::Operation;
 use lus_map::{Iqn, Logins, LuName, LusMap};
 use lus_spec::model::{Disk, Spec};
@@ -80,9 +80,13 @@ impl ApplyArgs {
         let remembered =
             if commit::adds_entries(&map, &after) { session.remembered().await? } else { Default::default() };
         let (next, asked) = (secrets.applied_to(stored.as_ref())?, Asked::new(&spec, &map, &after));
-        let ends = ended(&Access::new(&map, stored.as_ref()), &Access::new(&after, Some(&next)), &remembered);
+        let (old, new) = (Access::new(&map, stored.as_ref()), Access::new(&after, Some(&next)));
+        // Omitted limits stay unless they are pruned, as for a host or disk that was never removed.
+        let (limits, ends): (Vec<_>, Vec<_>) = ended(&old, &new, &remembered)
+            .into_iter()
+            .partition(|it| !self.prune && is_returning_limit(&old, &new, it) && !asked.includes(it));
         let (asked, unasked): (Vec<_>, Vec<_>) =
-            ends.into_iter().partition(|it| it.is_covered || asked.includes(it));
+            ends.into_iter().partition(|it| !it.widens() || asked.includes(it));
         risks.add_widenings(&unasked);
         let risks = risks.confirm()?;
         let differences = plan.steps().filter_map(|step| step.difference.as_ref());
@@ -95,6 +99,7 @@ impl ApplyArgs {
         let mut notes: Vec<String> =
             found.notes.drain(..).chain(plan.notes).chain(risks.messages()).collect();
         notes.extend(protection::warning(&asked, &map, &after));
+        notes.extend(protection::kept(&limits));
         if self.dry_run {
             notes.extend(impact::preview(session, &map, &after).await);
         } else if !differences.is_empty() {
@@ -107,7 +112,7 @@ impl ApplyArgs {
                 keys.add(session).await?;
                 // An interrupted command would not see these changes again.
                 auth::record_events(session, secrets.subjects().chain(keys.subjects()), "apply").await;
-                let detached = self.commit(session, batches).await?;
+                let detached = self.commit(session, batches, &limits).await?;
                 change_images(session, found.growing, detached).await?;
                 keys.remove(session).await?;
                 secrets.remove_all(session).await
@@ -232,7 +237,7 @@ impl ApplyArgs {
 
     /// Commits the batches. Returns the RBD disks to remove: each of those is an operation that saves the disk's identity
     /// in its image.
-    async fn commit(&self, session: &Session, batches: Vec<Batch>) -> Result<Vec<LuName>> {
+    async fn commit(&self, session: &Session, batches: Vec<Batch>, limits: &[Ended]) -> Result<Vec<LuName>> {
         let mut progress =
             Progress::new("changing the map", batches.iter().map(|batch| batch.steps.len()).sum());
         let mut detached = Vec::new();
@@ -245,7 +250,9 @@ impl ApplyArgs {
                 false
             });
             let logins = logins_for(session, &batch).await?;
-            session.change(|map, origin| batch.change(map, origin, &logins, &why)).await?;
+            session
+                .change(|map, origin| with_limits(map, batch.change(map, origin, &logins, &why)?, limits))
+                .await?;
             progress.advance(steps);
         }
         Ok(detached)
