@@ -15,6 +15,7 @@ use std::collections::BTreeMap;
 
 use super::holder::DiskIndex;
 use super::{Access, Disk, Holder, Rules};
+use crate::model::Lu;
 use crate::value::id::Iqn;
 use crate::value::time::Timestamp;
 
@@ -60,6 +61,14 @@ impl Remembered {
     /// Keeps the entries for which `keep` returns true. It may change their rules.
     pub fn retain(&mut self, mut keep: impl FnMut(&Holder, &mut Rules) -> bool) {
         self.entries.retain(|holder, it| keep(holder, &mut it.rules));
+    }
+
+    /// Forgets a disk whose image is deleted, and its mappings.
+    pub fn forget_disk(&mut self, lu: &Lu) {
+        let gone = Disk::of(lu);
+        self.retain(|holder, _| {
+            holder.disk().is_none_or(|it| it.id != gone.id && it.storage != gone.storage)
+        });
     }
 
     /// Adds the entries of a backup that gives the access `restored`. Of two entries the later one stays, unless the backup

@@ -200,7 +200,9 @@ fn unstored_warning(
     let names = first_few(lost.iter().map(|(holder, it)| format!("the {it} of {holder}")));
     let warning = format!("cannot remember {names}: {error}");
     if matches!(on_end, OnEnd::Reinstate(_)) && lost.iter().any(|(_, it)| *it != Restriction::Key) {
-        return Err(Failure::new(Errno::from_raw(error.errno()), warning + "; make the change with lus"));
+        let advice = "; the removal is refused, because adding the host or disk again would widen access. Repeat it when \
+                      the pool accepts writes, or make it with lus";
+        return Err(Failure::new(Errno::from_raw(error.errno()), warning + advice));
     }
     Ok((!lost.is_empty()).then_some(warning))
 }

@@ -96,6 +96,8 @@ async fn remove_lu(
     let changed = session.change(|map, origin| change::lu::remove(map, origin, name, unmap)).await?;
     if removal.is_some() {
         session.remove_record(&id).await?;
+        // Entries that a failure leaves match no other disk.
+        let _ = session.store().edit_remembered(|all| all.forget_disk(lu)).await;
     }
     Ok(match remembered {
         Ok(()) => changed.into_reply(),

@@ -103,6 +103,11 @@ fn import_names_a_remembered_restriction_until_it_is_dropped() {
         ),
     );
     assert_eq!(f.lus(&format!("host ls {TARGET} -f json")).json()[0]["limits"]["iops"], 100);
+    let entries = || f.lus(&format!("restriction ls --lu {disk} -f json")).json();
+    run(&f, &format!("target rm {TARGET} --yes-i-really-mean-it"));
+    assert_ne!(entries(), json!([]));
+    run(&f, &format!("lu rm {disk} --yes-i-really-mean-it"));
+    assert_eq!(entries(), json!([]));
 }
 
 #[test]
@@ -175,6 +180,8 @@ fn restore_removes_the_keys_that_its_backup_has_withdrawn_unless_they_were_set_a
     assert_eq!(keys(), [0, 0]);
     run(&f, &format!("{set}; map restore {new} {yes}"));
     assert_eq!(keys(), [1, 0]);
+    fs::remove_file(format!("{new}.secrets")).unwrap();
+    assert!(run(&f, &format!("map restore {new} {yes}")).contains("has withdrawn are not removed"));
 }
 
 #[test]

@@ -46,13 +46,14 @@ impl SecretsRestore {
         let file = file::secrets_path(path);
         if backup.secrets() == 0 {
             // The file then has only withdrawn keys, or is left from another backup.
+            let had_file = backup.subjects().is_some();
             let why = match file::read(&file).map(|bytes| backup.secrets_from_bytes(&bytes)) {
                 Ok(Ok(saved)) => match session.secrets().await {
                     Ok(_) => return Ok(Self::Merge(saved)),
                     Err(failure) => failure.message,
                 },
-                Ok(Err(BackupError::OtherBackup)) => return Ok(Self::Nothing),
-                Err(failure) if failure.errno == Errno::ENOENT => return Ok(Self::Nothing),
+                Ok(Err(BackupError::OtherBackup)) if !had_file => return Ok(Self::Nothing),
+                Err(failure) if failure.errno == Errno::ENOENT && !had_file => return Ok(Self::Nothing),
                 Ok(Err(bad)) => bad.to_string(),
                 Err(failure) => failure.message,
             };
