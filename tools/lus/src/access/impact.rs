@@ -70,7 +70,77 @@ impl<'a> Scope<'a> {
             Command::Host(HostCommand::Tls(HostTls::DropOld(host))) => {
                 Self::OldTlsKeys(&host.target, Some(&host.initiator))
             }
-            _ => return None,
+            // No wildcard: a new command must state whether it can take access away.
+            Command::Lun(LunCommand::Map { .. } | LunCommand::Ls { .. })
+            | Command::Lu(
+                LuCommand::Create { .. }
+                | LuCommand::Add { .. }
+                | LuCommand::Ls
+                | LuCommand::Info { .. }
+                | LuCommand::Move { .. }
+                | LuCommand::Pin { .. }
+                | LuCommand::Unpin { .. }
+                | LuCommand::Takeover { .. }
+                | LuCommand::Release { .. }
+                | LuCommand::Resume { .. }
+                | LuCommand::Reacquire { .. }
+                | LuCommand::Migrate { .. }
+                | LuCommand::Unreserve { .. }
+                | LuCommand::Resize { .. }
+                | LuCommand::Limit { .. }
+                | LuCommand::DetectZeroes { .. }
+                | LuCommand::Snap(_)
+                | LuCommand::Group(_)
+                | LuCommand::Schedule(_)
+                | LuCommand::Op(_)
+                | LuCommand::Clone { .. }
+                | LuCommand::Flatten { .. }
+                | LuCommand::Rename { .. }
+                | LuCommand::Restore { .. },
+            )
+            | Command::Target(
+                TargetCommand::Create { .. }
+                | TargetCommand::Ls
+                | TargetCommand::Info { .. }
+                | TargetCommand::Copy { .. }
+                | TargetCommand::Auth(TargetAuth::Set { .. } | TargetAuth::Rm { .. } | TargetAuth::Ls),
+            )
+            | Command::Host(
+                HostCommand::Add { .. }
+                | HostCommand::Limit { .. }
+                | HostCommand::Forget { .. }
+                | HostCommand::Ls { .. }
+                | HostCommand::Connections(_)
+                | HostCommand::Disconnect { .. }
+                | HostCommand::Test(_)
+                | HostCommand::Group(GroupCommand::Ls { .. })
+                | HostCommand::Auth(HostAuth::Set { .. } | HostAuth::Rm { .. } | HostAuth::Ls { .. })
+                | HostCommand::Tls(HostTls::Ls { .. }),
+            )
+            | Command::Map(MapCommand::Backup(_) | MapCommand::Enable(_))
+            | Command::Init
+            | Command::Status(_)
+            | Command::Health(_)
+            | Command::Dump(_)
+            | Command::Events(_)
+            | Command::Top(_)
+            | Command::Report(_)
+            | Command::Set(_)
+            | Command::Unset(_)
+            | Command::Daemon(_)
+            | Command::Quorum(_)
+            | Command::Portal(_)
+            | Command::Location(_)
+            | Command::Restriction(_)
+            | Command::Export
+            | Command::Schema
+            | Command::Upgrade(_)
+            | Command::Orch(_)
+            | Command::Discovery(_)
+            | Command::Api(_)
+            | Command::Version
+            | Command::Completion(_)
+            | Command::Man(_) => return None,
         })
     }
 
