@@ -8,3 +8,4 @@ lus_spec: ""
 lus_secret_files: []
 lus_prune: false
 lus_confirm: false
+lus_confirm_risks: []

@@ -36,7 +36,8 @@
         chdir: "{{ __lus_spec_copy.path }}"
       vars:
         __lus_flags: "{{ (['--prune'] if lus_prune | bool else []) + (['--dry-run'] if ansible_check_mode else []) }}"
-        __lus_confirm: "{{ ['--yes-i-really-mean-it'] if lus_confirm | bool else [] }}"
+        __lus_risks: "{{ lus_confirm_risks if lus_confirm_risks is string else lus_confirm_risks | join(',') }}"
+        __lus_confirm: "{{ ['--yes-i-really-mean-it'] if lus_confirm | bool else (['--confirm', __lus_risks] if __lus_risks else []) }}"
       register: __lus_applied
       changed_when: __lus_applied.rc == 0 and (__lus_applied.stdout | from_json).changed
       check_mode: false
