@@ -20,6 +20,7 @@ use parking_lot::Mutex;
 
 use crate::gate::LuEpoch;
 use crate::lu::Unit;
+use crate::stale::limits::PEER_RELEASE_TIMEOUT;
 use crate::stale::{Check, is_older};
 
 /// The LU's record lists a barrier for this long. Afterwards the next owner ends all commands of that age.
@@ -113,6 +114,8 @@ struct State {
     last_reset: u64,
     /// When [`BarrierLog::last`] changed.
     changed: Option<Instant>,
+    /// Until this time, a write of a former owner's copy may start at another daemon.
+    former_copies_end: Option<Instant>,
 }
 
 impl State {
@@ -232,6 +235,20 @@ impl BarrierLog {
         let number = self.next_number(epoch);
         let time = self.advance(&mut state, number);
         add_preempted(&mut state, number, time, registrations);
+    }
+
+    /// Notes that the LU has just lost its former owner, which may have left writes of its copies at other daemons.
+    pub fn note_owner_change(&self) {
+        self.state.lock().former_copies_end = Some(clock::now() + PEER_RELEASE_TIMEOUT);
+    }
+
+    /// Waits until each such write has locked its blocks or can no longer start. No barrier reaches these writes, so none
+    /// is complete before that.
+    pub async fn outlast_former_copies(&self) {
+        let end = self.state.lock().former_copies_end;
+        if let Some(end) = end.filter(|end| *end > clock::now()) {
+            tokio::time::sleep_until(end.into()).await;
+        }
     }
 
     /// Returns the barriers for the LU's record.

@@ -7,6 +7,8 @@
 //! |---|---|---|
 //! | here | locks its blocks, then checks the barriers | stays inside the addressed LU's gate, so a handover waits |
 //! | elsewhere | locks its blocks, then asks the owner | [`Failure::Moved`]: no barrier could reach the write |
+//!
+//! A failover waits for no write. The next owner's barriers [wait](crate::barrier::BarrierLog::outlast_former_copies).
 
 use std::time::Duration;
 

@@ -61,6 +61,10 @@ impl Task {
         unit.scsi.adopt(from_stored(&held.record.reservations));
         unit.scsi.restore_handover_state(handover_from_stored(&held.record.unsettled));
         unit.adopt_barriers(&held.record.barriers);
+        // A handover counts too, because the record does not show whether it follows right after a failover.
+        if epoch.0 > 1 {
+            unit.barriers.note_owner_change();
+        }
         self.holder_absent_since = None;
         self.expire_absent_holder(unit);
         unit.serve(epoch, Arc::new(backend));

@@ -51,6 +51,13 @@ pub enum ReserveRequest {
     Refused,
 }
 
+impl ReserveRequest {
+    /// Returns true for PREEMPT AND ABORT.
+    pub fn aborts_tasks(&self) -> bool {
+        matches!(self, Self::Persistent(Action::Preempt { abort: true, .. }))
+    }
+}
+
 /// The outcome of evaluating a [`ReserveRequest`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Decision {

@@ -10,7 +10,7 @@ use lusd_block::copy::abort::CopyAbort;
 use lusd_block::copy::{CHUNK_BYTES_MAX, CHUNK_BYTES_MIN, CopyTarget, RemoteAccess};
 use lusd_block::lu::Unit;
 use lusd_block::memory::{Charge, Share};
-use lusd_block::reserve::{PrRequest, is_query};
+use lusd_block::reserve::{PrRequest, Reply, is_query};
 use lusd_block::shard::CopyRequest;
 use lusd_block::shard::inbox::{Inbox, Outcome};
 use lusd_block::stale::Change;
@@ -96,9 +96,17 @@ impl Jobs {
             if request.as_ref().is_some_and(is_query) { cx.wait_max(&task.stamp) } else { cx.stall_bound() };
         let (nexus, arrival, deadline) =
             (slot.nexus.handle(), Some(task.stamp.arrival), task.stamp.timeout_start + may_wait);
+        let barrier_of =
+            request.as_ref().is_some_and(ReserveRequest::aborts_tasks).then(|| task.unit.clone());
         let request = PrRequest { request, nexus, arrival, deadline, change, answer };
-        // If the reply channel is dropped, the result is unknown and the session must be reset.
-        let outcome = async move { answered.await.map_or(Outcome::Revoked, Outcome::Reserved) };
+        let outcome = async move {
+            // If the reply channel is dropped, the result is unknown and the session must be reset.
+            let Ok(reply) = answered.await else { return Outcome::Revoked };
+            if let Some(unit) = barrier_of.filter(|_| reply == Reply::Answer(Ok(()))) {
+                unit.barriers.outlast_former_copies().await;
+            }
+            Outcome::Reserved(reply)
+        };
         // Aborting the waiter cancels the reservation request if it has not started. A request that is already being
         // written to RADOS still completes, ahead of any later request.
         let Some(candidate) = candidate else {

@@ -18,6 +18,7 @@ use super::luns::Slot;
 use super::state::Tasks;
 use super::task::{End, Halt, Intake, State, Task, Wait};
 use super::waiting::SCAN_INTERVAL;
+use crate::forward::wire::is_copy_isid;
 use crate::refusal::Refusal;
 
 impl Tasks {
@@ -63,7 +64,8 @@ impl Tasks {
         }
     }
 
-    /// Fails if the forwarder of a change may have reported it as ended, because their link was silent.
+    /// Fails if the forwarder of a change may have reported it as ended, because their link was silent. Also fails for
+    /// the copy of a daemon that is down.
     #[inline]
     pub(super) fn check_link(
         &self,
@@ -71,8 +73,18 @@ impl Tasks {
         cx: &TaskContext<'_, impl Transport>,
     ) -> Result<(), Refusal> {
         let is_released = self.nexus.releases_on_silence()
-            && cx.is_overdue(if stamp.may_wait { cx.since } else { stamp.timeout_start.min(cx.since) });
+            && (cx.is_overdue(if stamp.may_wait { cx.since } else { stamp.timeout_start.min(cx.since) })
+                || self.copies_for_down_daemon(cx));
         if is_released && Check::PeerLink.is_on() { Err(Refusal::Late) } else { Ok(()) }
+    }
+
+    /// Returns true if the connection carries the copies of a daemon that is down. That daemon may not know yet that
+    /// their LUs have other owners, with barriers of their own.
+    fn copies_for_down_daemon(&self, cx: &TaskContext<'_, impl Transport>) -> bool {
+        let peer = self.nexus.peer.as_ref().filter(|_| is_copy_isid(self.nexus.initiator().isid));
+        peer.is_some_and(|peer| {
+            cx.service.peer_router().is_some_and(|router| !router.is_up(&peer.via.daemon))
+        })
     }
 
     /// Returns true if a change must lock its blocks from the start: it is late, or its forwarder may soon give it up.

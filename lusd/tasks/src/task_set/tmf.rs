@@ -138,10 +138,16 @@ impl Tasks {
             unit.reset(attention);
             cx.shard.service.note_reset();
             let announcement = announce_reset(announcer, unit.clone(), u64::from_be_bytes(lun.to_wire()));
-            waits.spawn(
-                store_reset(unit, cx.shard.service.clone(), slot.nexus.handle(), announcement),
-                notify,
-            );
+            let stored =
+                store_reset(unit.clone(), cx.shard.service.clone(), slot.nexus.handle(), announcement);
+            let completion = async move {
+                let is_stored = stored.await;
+                if is_stored {
+                    unit.barriers.outlast_former_copies().await;
+                }
+                is_stored
+            };
+            waits.spawn(completion, notify);
         } else if let Some(forwarder) = self.forwarder(&unit, cx) {
             if is_read_only && unit.barriers.report().last_reset > 0 {
                 // This reset is no barrier, so the owner's unit attention would pass for that of the earlier one.

@@ -8,7 +8,7 @@ use lusd::data_path::Limits;
 use lusd_block::backend::ram::RamStore;
 use lusd_block::lu::Unit;
 use lusd_block::stale::limits::PEER_RELEASE_TIMEOUT;
-use lusd_scsi::{AccessState, Range};
+use lusd_scsi::{AccessState, Range, Reservations};
 use lusd_tasks::view::TargetView;
 
 use super::{Cluster, fail_over_after, write};
@@ -376,6 +376,53 @@ fn copy_whose_lu_has_moved_continues_locally_and_is_otherwise_repeated_if_that_i
             let (answer, has_written) = copy_across_move((host_at, 1), source, |_, _| {});
             assert_eq!((answer.code(), has_written), (code, false));
         }
+    }
+}
+
+/// Daemon 0 never notices that it has lost disk 0. Daemon 1, where the copy's write waits, either hears nothing more from
+/// it or sees that it is down.
+#[test]
+fn barrier_after_a_failover_ends_the_write_that_a_copy_has_left_at_another_daemon() {
+    for (is_reset, is_silent) in [(true, true), (false, true), (true, false)] {
+        let mut cluster = Cluster::start(&limits());
+        let destination = cluster.add_disk(1).remove(1);
+        let mut host = cluster.gateways[0].session();
+        host.run(&write(0, 1)).good();
+        host.run(&pr_out(REGISTER, 0, 0, 1)).good();
+        let held = cluster.gateways[1].runtime.block_on(destination.gate.barrier()).unwrap();
+        host.submit(&copy(&[&cluster.units[0], &destination], &[(8, 0, 8)]));
+        host.assert_stays_quiet();
+        clock::pass(5 * clock::STEP);
+
+        cluster.network.cut.store(is_silent, SeqCst);
+        cluster.network.down[0].store(!is_silent, SeqCst);
+        let (next, failed_over) = (&cluster.units[2], clock::now());
+        cluster.place(2);
+        next.scsi.adopt(Reservations::clone(&cluster.units[0].scsi.reservations()));
+        if is_silent {
+            next.barriers.note_owner_change();
+        }
+        next.serve(cluster.next_epoch(), lusd_block::backend::shared(RamStore::new(super::CAPACITY)));
+        let [mut other, mut reader] = [(2, 0), (1, 1)].map(|(daemon, own_lun)| {
+            let mut session = cluster.gateways[daemon].connect();
+            session.login(OTHER_HOST, TARGET, "").expect("login");
+            session.clear_attentions(own_lun);
+            session
+        });
+        other.run(&write(0, 2)).good();
+        other.run(&pr_out(REGISTER, 0, 0, 2)).good();
+        assert!(clock::since(failed_over) < PEER_RELEASE_TIMEOUT / 4, "only barriers wait");
+        if is_reset {
+            assert_eq!(other.tmf(tmf::LOGICAL_UNIT_RESET, 0), 0);
+        } else {
+            other.run(&pr_out(PREEMPT_AND_ABORT, REGISTRANTS_ONLY, 2, 1)).good();
+        }
+
+        drop(held);
+        cluster.gateways[1].service.tasks.sessions.wake_all();
+        clock::pass(20 * clock::STEP);
+        let read = reader.run(&Command::read(8, 8).on(1));
+        assert!(read.good().data == [0; 4096], "reset: {is_reset}, silent: {is_silent}");
     }
 }
 

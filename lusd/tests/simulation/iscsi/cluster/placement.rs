@@ -176,6 +176,8 @@ impl Cluster {
         sleep(detection).await;
         old.is_up.set(false);
         for &lu in &lost {
+            // Real daemons also wait after a handover, which would hide faults of its drain here.
+            self.daemons.iter().for_each(|daemon| daemon.units[lu].barriers.note_owner_change());
             self.take_over(lu, self.successor(index)).await;
         }
         sleep(absence).await;
