@@ -33,6 +33,7 @@ mod peer;
 mod pipeline;
 mod qos;
 mod remote;
+mod request_limit;
 mod slow_lus;
 mod stale;
 mod state;
@@ -96,6 +97,7 @@ impl Tasks {
             unsent: Default::default(),
             first_late: Cell::new(now),
             paused_since: None,
+            request_limit: request_limit::RequestLimit::default(),
             next_scan: now,
             next_report: None,
         };

@@ -22,10 +22,7 @@ use crate::refusal::Refusal;
 const SLOW_LU_MEMORY_DIVISOR: usize = 4;
 /// A buffer up to this size is exempt from that rule, so that a heartbeat does not wait behind large commands.
 const SMALL_BUFFER_BYTES: usize = 64 << 10;
-/// A large write waits while its connection has requested this many bytes that have not arrived. Acknowledgements and
-/// answers to pings queue behind that data, so on a slow link more of it would make every write late.
-const REQUESTED_BYTES_MAX: usize = 4 << 20;
-/// The most bytes that one write counts towards that limit: the default length of an R2T.
+/// The most bytes that one write counts as requested, and later as arrived: the default length of an R2T.
 const BURST_BYTES: usize = 1 << 20;
 
 impl Task {
@@ -35,8 +32,8 @@ impl Task {
         self.write_len.min(self.unsolicited_len) as usize
     }
 
-    /// Returns the bytes that the task counts towards [`REQUESTED_BYTES_MAX`] once it has its buffer.
-    fn request_bytes(&self) -> usize {
+    /// Returns the bytes that the task counts towards the [limit](super::request_limit) once it has its buffer.
+    pub(super) fn request_bytes(&self) -> usize {
         let is_exempt = self.intake == Intake::Complete || self.write_len as usize <= SMALL_BUFFER_BYTES;
         if is_exempt { 0 } else { (self.write_len as usize - self.unsolicited_bytes()).min(BURST_BYTES) }
     }
@@ -82,7 +79,7 @@ impl Tasks {
             try_charge_now(task, &share)
         } else if task.stamp.is_throttled
             || task.request_bytes() > 0
-                && (self.table.lacks_memory || self.requested_bytes() >= REQUESTED_BYTES_MAX)
+                && (self.table.lacks_memory || self.requested_bytes() >= self.request_limit.bytes(cx.now))
         {
             None
         } else if task.plan.is_none() {
@@ -206,10 +203,10 @@ impl Tasks {
     fn charge_in_order(&mut self, cx: &mut TaskContext<'_, impl Transport>) {
         // Local tasks queue by Ceph pool and by whether their LU is unresponsive. These queues have a task that must go first.
         let mut exhausted: SmallVec<[(PoolId, bool); 4]> = SmallVec::new();
-        let mut requested = self.requested_bytes();
+        let (mut requested, requested_max) = (self.requested_bytes(), self.request_limit.bytes(cx.now));
         for tag in self.table.select(|_, state| matches!(state, State::Waiting(Wait::Memory, _))) {
             let Some((task, _)) = self.table.get(tag) else { continue };
-            if task.request_bytes() > 0 && requested >= REQUESTED_BYTES_MAX {
+            if task.request_bytes() > 0 && requested >= requested_max {
                 self.table.lacks_memory = true;
                 continue;
             }

@@ -327,6 +327,7 @@ impl Tasks {
         }
         let for_data = cx.now.saturating_duration_since(task.stamp.accepted);
         task.stamp.for_data_us = u32::try_from(for_data.as_micros()).unwrap_or(u32::MAX);
+        self.request_limit.note_arrival(task.request_bytes(), cx.now);
         (task.data, task.intake) = (data.freeze(), Intake::Complete);
         self.resume(task, cx);
     }

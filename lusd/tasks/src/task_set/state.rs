@@ -9,6 +9,7 @@ use super::management::Management;
 use super::nexus::ItNexus;
 use super::order::TaskOrder;
 use super::qos::Qos;
+use super::request_limit::RequestLimit;
 use super::stats::Unsent;
 use super::table::TaskTable;
 use super::watches::Watches;
@@ -23,6 +24,7 @@ pub struct Tasks {
     pub(super) jobs: Jobs,
     pub(super) management: Management,
     pub(super) watches: Watches,
+    pub(super) request_limit: RequestLimit,
     pub(super) unsent: Unsent,
     /// No waiting change is late before this time, so commands need not look for one to keep their order with.
     pub(super) first_late: Cell<Instant>,

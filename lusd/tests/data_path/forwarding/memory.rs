@@ -152,3 +152,21 @@ fn connection_requests_4_mib_at_a_time_and_lets_small_writes_pass() {
         assert_eq!(Vec::from_iter(host.r2ts.iter().map(|r2t| r2t.tag())), [&tags[..4], &[small]].concat());
     }
 }
+
+#[test]
+fn connection_requests_more_while_its_link_delivers_more() {
+    let (cluster, large) = (Cluster::start(&limits()), Command::write(0, &vec![1; 1 << 20]));
+    for (idle, requests) in [(Duration::ZERO, 6), (Duration::from_millis(600), 4)] {
+        let mut host = cluster.gateways[0].session_of(&format!("{HOST}{requests}"), "");
+        for _ in 0..6 {
+            host.run(&large).good();
+        }
+        clock::pass(idle + clock::STEP);
+        host.answers_r2t = false;
+        for _ in 0..8 {
+            host.submit(&large);
+        }
+        host.assert_stays_quiet();
+        assert_eq!(host.r2ts.len(), requests);
+    }
+}
