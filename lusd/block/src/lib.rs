@@ -10,7 +10,6 @@
 
 pub mod backend;
 pub mod barrier;
-pub mod buffer;
 pub mod cancel;
 pub mod copy;
 pub mod erase;
@@ -27,3 +26,5 @@ pub mod stale;
 pub mod stats;
 pub mod waiters;
 pub mod work;
+
+pub use lusd_sam::buffer;

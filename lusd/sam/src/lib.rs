@@ -9,6 +9,7 @@
 //! This crate is independent of the transport protocol, and treats CDBs, LUNs and sense data as opaque.
 #![forbid(unsafe_code)]
 
+pub mod buffer;
 mod command;
 mod initiator;
 mod management;

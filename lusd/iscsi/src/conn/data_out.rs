@@ -91,7 +91,7 @@ impl Connection {
         let now = self.now;
         let transfer = transfer(&mut self.session, tag);
         transfer.held = false;
-        transfer.buf.reserve((transfer.want as usize).saturating_sub(transfer.buf.len()));
+        lusd_sam::buffer::grow(&mut transfer.buf, transfer.want as usize);
         transfer.progress = now;
         // If immediate data is still arriving, `end_immediate_data` sends the R2Ts later.
         if !matches!(self.current, Current::Command(current) if current == tag) {

@@ -30,7 +30,7 @@ impl Queue {
         match entry.transfer {
             Transfer::NotStarted if entry.sqe.sends_data() && entry.sqe.data_len() > 0 => {
                 entry.transfer = Transfer::Active(0);
-                entry.buf.reserve(entry.sqe.data_len() as usize);
+                lusd_sam::buffer::grow(&mut entry.buf, entry.sqe.data_len() as usize);
                 self.out.r2t(entry.sqe.cid(), slot as u16, entry.sqe.data_len());
             }
             Transfer::Active(_) => {}

@@ -44,7 +44,7 @@ impl Transport for Queue {
         if entry.transfer != Transfer::Complete {
             entry.buf = buf;
             if entry.transfer != Transfer::NotStarted {
-                entry.buf.reserve(entry.sqe.data_len() as usize);
+                lusd_sam::buffer::grow(&mut entry.buf, entry.sqe.data_len() as usize);
             }
         } else if let Some(copy) = &mut entry.copy {
             entry.buf = buf;

@@ -24,6 +24,15 @@ pub fn with_capacity(len: usize) -> BytesMut {
     buffer
 }
 
+/// Gives `buffer` a capacity of `len` bytes, unless it has that. `BytesMut::reserve` would lose the alignment, and may
+/// allocate nearly twice as much.
+pub fn grow(buffer: &mut BytesMut, len: usize) {
+    if buffer.capacity() < len {
+        let old = std::mem::replace(buffer, with_capacity(len));
+        buffer.extend_from_slice(&old);
+    }
+}
+
 /// Copies `data` into a new buffer, aligned if it is large.
 #[inline]
 pub fn copied(data: &[u8]) -> Bytes {
@@ -38,6 +47,15 @@ pub fn copied(data: &[u8]) -> Bytes {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn grown_buffer_keeps_its_data_and_alignment_and_has_no_excess() {
+        let (mut buffer, len) = (BytesMut::from(&[7; ALIGN_MIN_BYTES][..]), ALIGN_MIN_BYTES + 512);
+        grow(&mut buffer, len);
+        assert_eq!(buffer, [7; ALIGN_MIN_BYTES][..]);
+        assert!((len..=len + CACHE_LINE).contains(&buffer.capacity()));
+        assert_eq!(buffer.as_ptr().addr() % CACHE_LINE, 0);
+    }
 
     #[test]
     fn large_buffers_are_cache_line_aligned() {
