@@ -333,7 +333,7 @@ async fn register(
     if let Some(earlier) = earlier {
         register::check_not_superseded(&map, &config.id, earlier.up_from)?;
     }
-    evidence::commit_saved(&config, &store).await;
+    evidence::commit_saved(&config, &store).await?;
     // Bind the portals before testing that the daemon may blocklist clients: every such test creates a new OSD map, and
     // startup may be retried for a long time while a portal address is missing.
     let bound = Bound::with_inherited(&config.portals, listeners)?;

@@ -171,7 +171,8 @@ impl Reporter {
 
 /// Writes the report directory. `done` is created last, because a report without it counts as incomplete.
 fn write_report(folder: &Path, meta: &Value) -> io::Result<()> {
-    DirBuilder::new().mode(0o700).create(folder)?;
+    // The crash directory belongs to ceph-base, which a gateway may lack.
+    DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
     fs::write(folder.join("meta"), format!("{meta:#}\n"))?;
     File::create(folder.join("done")).map(drop)
 }

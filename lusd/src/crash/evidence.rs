@@ -20,7 +20,7 @@ use std::{fs, thread};
 use lus_map::change::crash;
 use lus_map::crash::Evidence;
 use lus_map::{DaemonId, InstanceKey};
-use lus_map_store::{MapStore, Updated};
+use lus_map_store::{MapStore, StoreError, Updated};
 use lusd_common::crash_context;
 use lusd_control::crashes::CrashTracker;
 use parking_lot::Mutex;
@@ -72,7 +72,7 @@ impl Recorder {
             let Ok(evidence) = crashed.recv() else { return };
             let updated = runtime.block_on(record(&store, &id, &evidence));
             IS_COMMITTED.store(true, SeqCst);
-            if let Some(updated) = updated {
+            if let Some(updated) = updated.ok().filter(Updated::changed) {
                 runtime.block_on(updated.wait_for_watchers());
             }
         })?;
@@ -122,24 +122,36 @@ pub(super) fn await_commit() {
 }
 
 /// Commits the evidence that the previous instance has saved, if any. Call this before registering.
-pub(crate) async fn commit_saved(config: &Config, store: &MapStore) {
+///
+/// # Errors
+/// If a retry may succeed. The file stays, and the daemon must not register, because that voids the evidence. Evidence
+/// needs no commit once it is five minutes old, so it cannot block the start for longer.
+pub(crate) async fn commit_saved(config: &Config, store: &MapStore) -> Result<(), StoreError> {
     let file = &config.run.evidence_file;
     match read(file) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         Err(error) => warn!(%error, file = %file.display(), "cannot read the evidence of the last crash"),
-        Ok(evidence) if config.suspends_disks => drop(record(store, &config.id, &evidence).await),
+        Ok(evidence) if config.suspends_disks => match record(store, &config.id, &evidence).await {
+            Err(error) if error.is_transient() => return Err(error),
+            Err(_) => return Ok(()),
+            Ok(_) => {}
+        },
         Ok(_) => {}
     }
     // The map ignores a file that stays.
     let _ = fs::remove_file(file);
+    Ok(())
 }
 
 fn read(file: &Path) -> io::Result<Evidence> {
     Ok(serde_json::from_reader(io::BufReader::new(fs::File::open(file)?.take(FILE_BYTES_MAX)))?)
 }
 
-async fn record(store: &MapStore, id: &DaemonId, evidence: &Evidence) -> Option<Updated> {
+async fn record(store: &MapStore, id: &DaemonId, evidence: &Evidence) -> Result<Updated, StoreError> {
     let updated = store.update(|map, origin| crash::record(map, origin, id, evidence)).await;
-    let updated = updated.inspect_err(|error| warn!(%error, "cannot record the crash in the map")).ok();
-    updated.filter(Updated::changed).inspect(|updated| warn!("{}", updated.message))
+    let updated = updated.inspect_err(|error| warn!(%error, "cannot record the crash in the map"))?;
+    if updated.changed() {
+        warn!("{}", updated.message);
+    }
+    Ok(updated)
 }
