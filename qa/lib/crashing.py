@@ -1,4 +1,4 @@
-"""Daemons with a librbd that crashes on request, and hosts that keep asking for it, for the check `crashing-disk`."""
+"""Daemons with a librbd that crashes on request, and hosts that keep asking for it, for the checks `crashing-disk` and `packages`."""
 
 import contextlib
 import itertools
@@ -97,28 +97,32 @@ class Site:
 
         qa.await_true(f"exactly the disks {luns} are suspended", lambda: suspended() == list(luns), health.RAISED_S, pause=1)
 
-    @contextlib.contextmanager
-    def repeating(self, lun: int, command: Command) -> Iterator[threading.Event]:
-        """A host sends a command again and again, on any path that is up. The event shows that it has succeeded."""
-        stop, succeeded = threading.Event(), threading.Event()
-        sessions: list[Session] = []
+    def repeating(self, lun: int, command: Command) -> contextlib.AbstractContextManager[threading.Event]:
+        return repeating(self.cluster.portals, admin.TARGET, lun, command)
 
-        def run() -> None:
-            portals = itertools.cycle(self.cluster.portals)
-            while not stop.wait(RETRY_PAUSE_S):
-                with contextlib.suppress(Lost):
-                    sessions[:] = [Session(next(portals), admin.TARGET, f"{qa.IQN}:repeats-{lun}", None)]
-                    while not stop.wait(RETRY_PAUSE_S):
-                        if sessions[0].execute(lun, *command)[0] == GOOD:
-                            succeeded.set()
-                    sessions[0].abort()
 
-        thread = threading.Thread(target=run, daemon=True)
-        thread.start()
-        try:
-            yield succeeded
-        finally:
-            stop.set()
-            for session in sessions:
-                session.kill()
-            thread.join(health.RAISED_S)
+@contextlib.contextmanager
+def repeating(paths: list[str], target: str, lun: int, command: Command) -> Iterator[threading.Event]:
+    """A host sends a command again and again, on any path that is up. The event shows that it has succeeded."""
+    stop, succeeded = threading.Event(), threading.Event()
+    sessions: list[Session] = []
+
+    def run() -> None:
+        portals = itertools.cycle(paths)
+        while not stop.wait(RETRY_PAUSE_S):
+            with contextlib.suppress(Lost):
+                sessions[:] = [Session(next(portals), target, f"{qa.IQN}:repeats-{lun}", None)]
+                while not stop.wait(RETRY_PAUSE_S):
+                    if sessions[0].execute(lun, *command)[0] == GOOD:
+                        succeeded.set()
+                sessions[0].abort()
+
+    thread = threading.Thread(target=run, daemon=True)
+    thread.start()
+    try:
+        yield succeeded
+    finally:
+        stop.set()
+        for session in sessions:
+            session.kill()
+        thread.join(health.RAISED_S)

@@ -46,7 +46,7 @@ RULES: tuple[tuple[tuple[str, ...], tuple[str, ...]], ...] = (
     (("lusd/block/src/copy*", "lusd/tasks/src/forward/copy.rs"), ("qa moved-copy",)),
     (("qa/lib/differential/*.py",), ("qa differential",)),
     (("qa/lib/stretch/*",), ("qa stretch",)),
-    (("qa/lib/crashing.py", "qa/clients/crash_librbd.c"), ("qa crashing-disk",)),
+    (("qa/lib/crashing.py", "qa/clients/crash_librbd.c"), ("qa crashing-disk", "qa packages")),
     (("qa/lib/cut_off/*",), ("qa partitions",)),
     (("qa/lib/portals/portal_switch.py",), ("qa portal-networks",)),
     (("qa/lib/admin_model/initiator.py", "qa/clients/session.c"), ("suite admin-model", "qa report", *PATHS)),
