@@ -343,7 +343,7 @@ fn not_served(seen: &Observations) -> Option<HealthCheck> {
 /// Explains why an LU is not served, if its owner is up and has had `SERVE_GRACE` to start serving it.
 fn why_not_served(map: &LusMap, id: &LuId, record: Option<&LuRecord>, now: Timestamp) -> Option<Detail> {
     let (lu, placement) =
-        (map.lu(id).filter(|lu| !lu.released && !map.is_suspended(id))?, map.placement(id)?);
+        (map.lu(id).filter(|lu| !lu.released && !map.is_suspension_enforced(id))?, map.placement(id)?);
     let owner = map.daemon(&placement.owner).filter(|daemon| daemon.state.is_up())?;
     let fresh = |since: Timestamp| since.distance(now) < SERVE_GRACE;
     if fresh(placement.moved) || fresh(owner.registered) || is_served(record, placement, owner) {

@@ -73,6 +73,11 @@ pub enum Obstacle {
     /// These LUs exist only in the memory of a daemon that would be stopped.
     #[error("the data of {} would be lost", few(.0))]
     Volatile(Vec<LuName>),
+    /// A daemon that would be stopped is too old to know suspensions, and serves this suspended LU.
+    #[error(
+        "{} is suspended, so only daemons before 0.8 serve it; to let the others serve it: {}", .0, resume(.0)
+    )]
+    Suspended(LuName),
     /// These LUs already have no owner that is up.
     #[error("no owner is up for {}", few(.0))]
     Waiting(Vec<LuName>),
@@ -109,6 +114,10 @@ fn move_first(names: &[LuName], daemon: &DaemonId) -> String {
     names.first().map(|name| crate::command!("lus lu move {} {}", name, daemon)).unwrap_or_default()
 }
 
+fn resume(name: &LuName) -> String {
+    crate::command!("lus lu resume {}", name)
+}
+
 /// Whether `daemon` remains available to hosts while the daemons `ids` are stopped.
 fn stays(daemon: &DaemonInstance, ids: &[DaemonId], silent: &UnresponsiveDaemons) -> bool {
     let goes = daemon.leaving || ids.contains(&daemon.id) || silent.named.contains(&daemon.id);
@@ -138,14 +147,18 @@ pub fn obstacles(
             .collect();
     }
     let past = RefusalHistory::of(map);
+    let mut found = Vec::new();
     let (mut not_served, mut volatile, mut waiting) = (Vec::new(), Vec::new(), Vec::new());
     let (mut untried, mut mute) = (BTreeMap::<&DaemonId, Vec<LuName>>::new(), BTreeSet::new());
-    for lu in map.lus().filter(|lu| !lu.released && !map.is_suspended(&lu.id)) {
+    for lu in map.lus().filter(|lu| !lu.released && !map.is_suspension_enforced(&lu.id)) {
         let placement = map.placement(&lu.id);
         let owner = placement.and_then(|placement| map.daemon(&placement.owner));
         match (placement, owner.filter(|owner| owner.state.is_up())) {
             // The owner has reported that it cannot serve this LU, so stopping the owner loses nothing.
             (Some(placement), Some(owner)) if ends(&owner.id) && placement.refused.contains(&owner.key()) => {
+            }
+            (Some(_), Some(owner)) if ends(&owner.id) && map.is_suspended(&lu.id) => {
+                found.push(Obstacle::Suspended(lu.name()));
             }
             (Some(placement), Some(owner)) if ends(&owner.id) => match takers.preferred_capable(placement) {
                 None => not_served.push(lu.name()),
@@ -164,7 +177,6 @@ pub fn obstacles(
             _ => waiting.push(lu.name()),
         }
     }
-    let mut found = Vec::new();
     let of = |names: Vec<LuName>, obstacle: fn(Vec<LuName>) -> Obstacle| {
         Some(names).filter(|names| !names.is_empty()).map(obstacle)
     };

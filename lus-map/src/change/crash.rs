@@ -1,6 +1,7 @@
 //! Decides which LU crashes its owners, suspends it, and returns it to service (decision 20).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use uuid::Uuid;
 
@@ -18,6 +19,28 @@ use crate::model::{BASE_WRITER, PlacementReason};
 use crate::value::id::{DaemonId, Epoch, LuId, LuName};
 use crate::value::time::Timestamp;
 
+/// How long one daemon has seen each timestamp of the record of crashes. Another node's clock may be wrong, so its
+/// timestamps only identify events.
+#[derive(Debug, Clone, Default)]
+pub struct Ages(BTreeMap<Timestamp, Duration>);
+
+impl Ages {
+    /// Adds `elapsed` to the known timestamps of `map`, and starts the new ones at zero.
+    pub fn advance(&mut self, map: &LusMap, elapsed: Duration) {
+        let before = std::mem::take(&mut self.0);
+        let Some(state) = map.crash_state() else { return };
+        for stamp in state.crashes.iter().map(|it| it.when).chain(state.blamed.values().map(|it| it.changed))
+        {
+            self.0.insert(stamp, before.get(&stamp).map_or(Duration::ZERO, |age| *age + elapsed));
+        }
+    }
+
+    /// A daemon's own timestamps are compared with its clock, so that their age survives its restarts.
+    fn of(&self, stamp: Timestamp, is_own: bool, now: Timestamp) -> Duration {
+        if is_own { stamp.distance(now) } else { self.0.get(&stamp).copied().unwrap_or_default() }
+    }
+}
+
 /// Records a crash of `daemon`, and draws the conclusions. Does nothing if the crash is known or old, or if the daemon
 /// has registered again.
 ///
@@ -29,7 +52,7 @@ pub fn record(
     daemon: &DaemonId,
     evidence: &Evidence,
 ) -> Result<Change, Refusal> {
-    let (mut state, when) = (current(map, origin.when), Timestamp(evidence.when));
+    let (mut state, when) = (current(map, origin.when, daemon, &Ages::default()), Timestamp(evidence.when));
     let is_valid = map.fsid().as_u128() == evidence.fsid && when.distance(origin.when) < SEARCH_LIFETIME;
     let instance = map.instance(daemon, Epoch(evidence.up_from)).map(|instance| instance.key());
     let Some(instance) = instance.filter(|key| is_valid && state.crashes.iter().all(|it| it.daemon != *key))
@@ -148,10 +171,11 @@ pub fn expire(
     origin: &Origin,
     daemon: &DaemonId,
     version: Option<&str>,
+    ages: &Ages,
 ) -> Result<Change, Refusal> {
-    let (mut state, mut names) = (current(map, origin.when), Vec::new());
+    let (mut state, mut names) = (current(map, origin.when, daemon, ages), Vec::new());
     for (lu, blame) in state.blamed.iter_mut().filter(|(_, blame)| blame.is_suspended) {
-        let is_due = blame.changed.distance(origin.when) >= blame.suspension();
+        let is_due = ages.of(blame.changed, blame.was_changed_by(daemon), origin.when) >= blame.suspension();
         let is_untried = !blame.versions.iter().any(|crashed| Some(crashed.as_str()) == version);
         if is_due || is_untried && map.placement(lu).is_some_and(|at| at.owner == *daemon) {
             (blame.is_suspended, blame.changed) = (false, origin.when);
@@ -175,20 +199,21 @@ pub fn resume(map: &LusMap, origin: &Origin, name: &LuName) -> Result<Change, Re
     if !map.is_suspended(&lu.id) {
         return Ok(Change::Already { message: format!("logical unit '{name}' is not suspended") });
     }
-    let mut state = current(map, origin.when);
+    let mut state = map.crash_state().cloned().unwrap_or_default();
     state.blamed.remove(&lu.id);
     finish(Draft::new(map, origin), state, format!("logical unit '{name}' is no longer suspended"))
 }
 
 /// The map's state without the evidence that has expired, or whose image has left the map.
-fn current(map: &LusMap, now: Timestamp) -> CrashState {
+fn current(map: &LusMap, now: Timestamp, daemon: &DaemonId, ages: &Ages) -> CrashState {
+    let age_of = |crash: &Crash| ages.of(crash.when, crash.daemon.id == *daemon, now);
     let mut state = map.crash_state().cloned().unwrap_or_default();
-    state.crashes.retain(|crash| crash.when.distance(now) < CRASH_LIFETIME);
-    if state.searched().next().is_none_or(|last| last.when.distance(now) >= SEARCH_LIFETIME) {
+    state.crashes.retain(|crash| age_of(crash) < CRASH_LIFETIME);
+    if state.searched().next().is_none_or(|last| age_of(last) >= SEARCH_LIFETIME) {
         (state.rounds, state.suspects, state.deferred) = Default::default();
     }
     state.blamed.retain(|lu, blame| {
-        let age = blame.changed.distance(now);
+        let age = ages.of(blame.changed, blame.was_changed_by(daemon), now);
         if !blame.is_suspended && age >= if blame.is_searched() { SEARCH_LIFETIME } else { CRASH_LIFETIME } {
             blame.crashes.clear();
         }

@@ -18,8 +18,15 @@ const NAMED_MAX: usize = 3;
 pub(super) fn suspended(map: &LusMap) -> Option<HealthCheck> {
     let detail = map.suspended().filter_map(|lu| {
         let (name, blame) = (map.lu(lu)?.name(), map.crash_state()?.blamed.get(lu)?);
+        let advice = match map.owner_ignoring_suspensions(lu) {
+            Some(old) if !map.lu(lu)?.released => format!(
+                "lus.{} runs version {} and still opens it; to let newer daemons serve it too",
+                old.id, old.version
+            ),
+            _ => "to serve it now".to_owned(),
+        };
         let text = format!(
-            "{name} is suspended for {} minutes from {}, because it crashed {}; to serve it now: {}",
+            "{name} is suspended for {} minutes from {}, because it crashed {}; {advice}: {}",
             blame.suspension().as_secs() / 60,
             blame.changed,
             reports(&blame.crashes.iter().collect::<Vec<_>>()),

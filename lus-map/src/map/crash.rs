@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use prost::Message;
 
+use crate::change::upgrade::is_older;
 use crate::map::LusMap;
 use crate::map::key::Key;
 use crate::map::wire::{Entity, decode_instance, encode_instance, message, pb, uuid};
 use crate::model::crash::{Batch, Blame, Crash, CrashState, FAST_ROUNDS};
-use crate::model::{Backend, is_line_text};
+use crate::model::{Backend, DaemonInstance, is_line_text};
 use crate::value::id::{DaemonId, LuId};
 use crate::value::time::Timestamp;
 
@@ -19,6 +20,8 @@ const BATCHES: u32 = 4;
 const BATCH_INTERVAL: Duration = Duration::from_millis(2500);
 /// The interval between batches after [`FAST_ROUNDS`] crashes.
 const SLOW_BATCH_INTERVAL: Duration = Duration::from_secs(10);
+/// The first version of `lusd` that knows suspensions.
+const FIRST_VERSION: &str = "0.8.0";
 
 impl LusMap {
     pub(crate) fn crash_state(&self) -> Option<&CrashState> {
@@ -32,10 +35,21 @@ impl LusMap {
         }
     }
 
-    /// Whether no daemon serves the LU, because its present image has crashed its owners.
+    /// Whether no daemon should serve the LU, because its present image has crashed its owners.
     pub fn is_suspended(&self, lu: &LuId) -> bool {
         let blame = self.crash_state().and_then(|state| state.blamed.get(lu));
         blame.is_some_and(|blame| blame.is_suspended && self.image_id_of(lu) == Some(&blame.image_id))
+    }
+
+    /// Whether the LU is suspended, and no older daemon opens it regardless.
+    pub fn is_suspension_enforced(&self, lu: &LuId) -> bool {
+        self.is_suspended(lu) && self.owner_ignoring_suspensions(lu).is_none()
+    }
+
+    /// The LU's owner, if it is up and too old to know suspensions.
+    pub(crate) fn owner_ignoring_suspensions(&self, lu: &LuId) -> Option<&DaemonInstance> {
+        self.daemon(&self.placement(lu)?.owner)
+            .filter(|it| it.state.is_up() && is_older(&it.version, FIRST_VERSION))
     }
 
     /// All suspended LUs.

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use crate::model::key::InstanceKey;
-use crate::value::id::LuId;
+use crate::value::id::{DaemonId, LuId};
 use crate::value::time::Timestamp;
 
 /// How long a crash counts. It covers two runs of an hourly job.
@@ -117,6 +117,12 @@ impl Blame {
         SUSPENSION_MIN
             .saturating_mul(2u32.saturating_pow(self.suspensions.saturating_sub(1)))
             .min(SUSPENSION_MAX)
+    }
+
+    /// Whether `changed` is known to come from the clock of `daemon`. Any daemon may have ended a suspension.
+    pub(crate) fn was_changed_by(&self, daemon: &DaemonId) -> bool {
+        (self.is_suspended || self.suspensions == 0)
+            && self.crashes.last().is_some_and(|crash| crash.daemon.id == *daemon)
     }
 
     /// Whether the latest evidence comes from a search.

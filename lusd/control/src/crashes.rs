@@ -196,10 +196,14 @@ impl CrashTracker {
         store: MapStore,
         maps: watch::Receiver<Arc<LusMap>>,
     ) {
-        let expire =
-            |map: &LusMap, origin: &lus_map::Origin| crash::expire(map, origin, &me, self.version.as_deref());
+        let (mut ages, mut checked) = (crash::Ages::default(), Instant::now());
         loop {
             let map = maps.borrow().clone();
+            ages.advance(&map, checked.elapsed());
+            checked = Instant::now();
+            let expire = |map: &LusMap, origin: &lus_map::Origin| {
+                crash::expire(map, origin, &me, self.version.as_deref(), &ages)
+            };
             if map.raw(&Key::Suspensions).is_some()
                 && matches!(expire(&map, &store.origin()), Ok(Change::Make { .. }))
             {

@@ -1,9 +1,8 @@
-use std::time::Duration;
-
 use super::*;
 use crate::change::lu::{self, AddLu};
 use crate::health::health;
-use crate::model::Backend;
+use crate::model::{Backend, DaemonInstance};
+use crate::ok_to_stop::{Obstacle, UnresponsiveDaemons, obstacles};
 use crate::testing::{START, id, led_by, map_of, origin, registered, start};
 
 /// A map and a clock. A crashed daemon restarts at once.
@@ -83,7 +82,15 @@ impl Site {
     }
 
     fn expire(&mut self, after_s: u64, version: Option<&str>) {
-        self.change(after_s, |map, origin| expire(map, origin, &id("a"), version));
+        self.expire_on("a", after_s, version);
+    }
+
+    /// Runs the expiry on a daemon that starts now, and sees the map for `after_s`.
+    fn expire_on(&mut self, daemon: &str, after_s: u64, version: Option<&str>) -> bool {
+        let mut ages = Ages::default();
+        ages.advance(&self.map, Duration::ZERO);
+        ages.advance(&self.map, Duration::from_secs(after_s));
+        self.change(after_s, |map, origin| expire(map, origin, &id(daemon), version, &ages))
     }
 
     fn suspended(&self) -> Vec<u128> {
@@ -198,6 +205,56 @@ fn suspensions_double_up_to_a_day_and_leave_no_trace() {
     }
     site.expire(86_400, Some("1"));
     assert_eq!(site.map.raw(&Key::Suspensions), None);
+}
+
+#[test]
+fn wrong_clock_neither_shortens_nor_prolongs_a_search_or_a_suspension() {
+    for skew_s in [-200_000, -400, 400, 200_000] {
+        let mut site = Site::new(&["a"], 2);
+        let rounds = |site: &Site| site.map.crash_state().unwrap().rounds;
+        site.crash_in_call("a");
+        site.crash_in_call("a");
+        site.crash("a", |it| it.lus = vec![(1, Activity::Busy)]);
+        site.map = registered(&site.map, "b", "10.0.2.1:0/1".parse().unwrap());
+        site.now.0 = site.now.0.saturating_add_signed(skew_s * 1_000_000);
+
+        let mut crashed = site.clone();
+        crashed.crash("b", |it| it.lus = vec![(1, Activity::Busy)]);
+        assert_eq!(rounds(&crashed), 2);
+
+        assert!(!site.expire_on("b", 299, Some("1")));
+        site.expire_on("b", 599, Some("1"));
+        assert_eq!((rounds(&site), site.suspended()), (0, vec![0]));
+        site.expire_on("b", 600, Some("1"));
+        assert!(site.suspended().is_empty());
+    }
+}
+
+#[test]
+fn old_owner_of_a_suspended_lu_is_reported_and_may_stop_after_a_resume() {
+    let mut site = Site::new(&["a"], 1);
+    site.crash_in_call("a");
+    site.crash_in_call("a");
+    site.map = registered(&site.map, "b", "10.0.2.1:0/1".parse().unwrap());
+    let name = site.map.lu(&lu_id(0)).unwrap().name();
+    let is_refused = |site: &Site| {
+        obstacles(&site.map, &[id("a")], &UnresponsiveDaemons::default(), site.now)
+            .contains(&Obstacle::Suspended(name.clone()))
+    };
+    for (version, is_old) in [("0.8.0", false), ("0.10.0", false), ("0.7.0", true)] {
+        site.change(1, |map, origin| {
+            let mut draft = Draft::new(map, origin);
+            draft.put(&DaemonInstance {
+                version: version.to_owned(),
+                ..map.daemon(&id("a")).unwrap().clone()
+            });
+            draft.finish(String::new(), String::new())
+        });
+        assert_eq!(is_refused(&site), is_old, "{version}");
+    }
+    site.assert_health("lus.a runs version 0.7.0 and still opens it");
+    site.change(1, |map, origin| resume(map, origin, &name));
+    assert!(!is_refused(&site));
 }
 
 #[test]

@@ -54,7 +54,7 @@ impl State {
         let state = record.map_or(&LuState::New, |record| &record.state);
         let of_owner = |id: &DaemonId| map.placement(&lu.id).is_none_or(|placement| placement.owner == *id);
         // A suspended LU's record may still name the owner that crashed.
-        if lu.released && (state.holder().is_none() || map.is_suspended(&lu.id)) {
+        if lu.released && (state.holder().is_none() || map.is_suspension_enforced(&lu.id)) {
             return if lu.trashed.is_some() { Self::Trashed } else { Self::Released };
         }
         match (state, map.placement(&lu.id)) {
@@ -62,7 +62,7 @@ impl State {
                 if of_owner(&holder.daemon) { Self::Serving } else { Self::Moving }
             }
             (LuState::Moving { from, .. }, _) if held(&from.daemon, from.up_from) => Self::Moving,
-            _ if map.is_suspended(&lu.id) => Self::Suspended,
+            _ if map.is_suspension_enforced(&lu.id) => Self::Suspended,
             (_, None) => Self::Unplaced,
             (_, Some(placement)) if !is_up(&placement.owner) => Self::Down,
             (LuState::New, _) => Self::New,

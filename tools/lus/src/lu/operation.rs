@@ -335,7 +335,7 @@ impl Claim {
             let locks = image::locks(&disk.pool, &disk.image_id, &disk.map, None).await?;
             let owner = disk.map.placement(lu).map(|placement| &placement.owner);
             if disk.lu.released
-                || disk.map.is_suspended(lu)
+                || disk.map.is_suspension_enforced(lu)
                 || locks.iter().any(|lock| lock.daemon.is_some() && lock.daemon.as_ref() == owner)
             {
                 break;

@@ -27,7 +27,7 @@ pub(super) fn step(
             command!("lus lu restore {}", lu.name())
         ));
     }
-    if map.is_suspended(&lu.id) {
+    if map.is_suspension_enforced(&lu.id) {
         return Some(format!(
             "it has crashed daemons; to have it served again: {}",
             command!("lus lu resume {}", lu.name())
