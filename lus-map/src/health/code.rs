@@ -201,7 +201,7 @@ codes! {
          their next move or failover", "remove the override: rbd config pool remove POOL OPTION, or rbd config image remove POOL/IMAGE OPTION";
     MirrorClone "LUS_MIRROR_CLONE" Warn, "1 mirrored disk is a clone", "{} mirrored disks are clones",
         "a cloned image is mirrored, and its copy at the other site may lack data from the parent image", "disable mirroring of the clone, \
-         flatten it, and enable mirroring again; see doc/site.md";
+         flatten it, wait until the OSDs have trimmed its removed snapshots, and enable mirroring again; see doc/site.md";
     MirrorResync "LUS_MIRROR_RESYNC" Warn, "1 mirrored disk needs a resync", "{} mirrored disks need a resync",
         "a mirrored disk was rolled back, shrunk or flattened, or lost a snapshot that rbd-mirror needed, so its copy may have \
          wrong data", "follow the section 'Resync a copy' in doc/site.md, whose last step clears this warning";
@@ -261,7 +261,7 @@ codes! {
          names, or remove the schedule with lus lu schedule rm";
     ScheduleRetention "LUS_SCHEDULE_RETENTION" Warn, "1 schedule cannot remove old snapshots", "{} schedules cannot remove old snapshots",
         "a schedule repeatedly fails to remove a snapshot that has expired and has no clones, or has long waited for a reader, a hold or rbd-mirror", "fix the cause \
-         that lus health detail names: let the reader finish, repair mirroring, or release the hold. If no backup needs it, remove the snapshot with lus lu snap rm or lus lu group snap rm";
+         that lus health detail names: let the reader finish, repair mirroring to every site, remove the peer of a lost site, or release the hold. If no backup needs it, remove the snapshot with lus lu snap rm or lus lu group snap rm";
     SnapshotRefused "LUS_SNAPSHOT_REFUSED" Warn, "1 disk has refused a snapshot", "{} disks have refused snapshots",
         "a snapshot failed because earlier writes did not complete within 30 seconds; if it was a mirror snapshot, the copy at the \
          other site is falling behind", "raise or remove the image's rbd_qos_* limits, or repair the slow pool; the warning ends \

@@ -89,14 +89,12 @@ pub(super) fn primary_twice(map: &LusMap, lus: &[LuId]) -> Option<HealthCheck> {
 
 pub(super) fn mirrored_clones(map: &LusMap, lus: &[LuId]) -> Option<HealthCheck> {
     sorted(Code::MirrorClone, map, lus, |name| {
-        let remedy = command!(
-            "rbd mirror image disable {} && lus lu flatten {} && rbd mirror image enable {} snapshot",
-            name,
-            name,
-            name
-        );
+        let remedy = command!("rbd mirror image disable {} && lus lu flatten {}", name, name);
+        let enable = command!("rbd mirror image enable {} snapshot", name);
         format!(
-            "{name} is a clone, so its copy at the other site may be incomplete; to send a full copy: {remedy}"
+            "{name} is a clone, so its copy at the other site may be incomplete; to send a full copy: {remedy}; \
+             if it has snapshots, wait until ceph osd pool ls detail shows no removed_snaps_queue for its data pool; \
+             then run: {enable}"
         )
     })
 }

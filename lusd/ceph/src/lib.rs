@@ -62,6 +62,7 @@ mod readers;
 mod reaper;
 mod resync;
 mod snapshot;
+mod untrimmed;
 mod usage;
 mod version;
 mod watch;

@@ -13,6 +13,8 @@ const PAGE: usize = 256;
 const PRIMARY: &str = "local image is primary";
 /// The field that rbd-mirror adds to its status description once the copy has a complete mirror snapshot.
 const HAS_COPY: &str = "\"local_snapshot_timestamp\"";
+/// The field that the description has whenever rbd-mirror is replaying snapshots, but not while it starts or stops.
+const IS_REPLAYING: &str = "\"remote_snapshot_timestamp\"";
 
 const NO_STATUS: sys::rbd_mirror_image_global_status_t = sys::rbd_mirror_image_global_status_t {
     name: ptr::null_mut(),
@@ -38,21 +40,32 @@ impl Image {
 
     /// Whether the last reports of `peers` other sites show a complete copy, of any age, and no running site lacks one.
     pub(crate) async fn has_complete_copies(&self, peers: usize) -> Result<bool> {
-        self.call("rbd_mirror_image_get_global_status", move |inner| {
+        let sites = self.peer_reports().await?;
+        Ok(sites.iter().filter(|(report, _)| report.contains(HAS_COPY)).count() >= peers
+            && sites.iter().all(|(report, is_up)| report.contains(HAS_COPY) || !is_up))
+    }
+
+    /// Whether a running site reports that it is making its first copy, or a resync, with snapshot-based mirroring.
+    pub(crate) async fn is_in_full_copy(&self) -> Result<bool> {
+        let sites = self.peer_reports().await?;
+        Ok(sites
+            .iter()
+            .any(|(report, is_up)| *is_up && report.contains(IS_REPLAYING) && !report.contains(HAS_COPY)))
+    }
+
+    /// The last status description of each other site, and whether its rbd-mirror is running.
+    async fn peer_reports(&self) -> Result<Vec<(String, bool)>> {
+        self.call("rbd_mirror_image_get_global_status", |inner| {
             let mut status = NO_STATUS;
             // SAFETY: the handle is live, and the size passed is that of `status`.
             let rc = unsafe {
                 sys::rbd_mirror_image_get_global_status(inner.raw(), &mut status, size_of_val(&status))
             };
             check("rbd_mirror_image_get_global_status", inner.name(), rc)?;
-            let sites = Vec::from_iter(
-                remote_sites(&status).map(|site| (text(site.description).contains(HAS_COPY), site.up)),
-            );
-            let are_complete = sites.iter().filter(|(has_copy, _)| *has_copy).count() >= peers
-                && sites.iter().all(|(has_copy, is_up)| *has_copy || !is_up);
+            let sites = Vec::from_iter(remote_sites(&status).map(|site| (text(site.description), site.up)));
             // SAFETY: librbd filled `status`, and it is freed once.
             unsafe { sys::rbd_mirror_image_global_status_cleanup(&mut status) };
-            Ok(are_complete)
+            Ok(sites)
         })
         .await
     }

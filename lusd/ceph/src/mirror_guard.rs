@@ -7,6 +7,8 @@
 //!
 //! * is part of a transfer that has begun, even an interrupted one, or
 //! * follows a user snapshot in a transfer that is still to come.
+//!
+//! LUS foresees a resync only if it has asked for one. `untrimmed` reports the other full copies.
 
 use std::collections::BTreeMap;
 
@@ -21,12 +23,35 @@ pub enum MirrorWait {
     /// All peers are idle, and the next mirror snapshot would take the snapshot to them.
     #[error("it reaches the other site only with the next mirror snapshot")]
     MirrorSnapshot,
-    /// A peer is still copying.
-    #[error("rbd-mirror has not reported that the other site has it")]
+    /// A peer is still copying, or one of several is down.
+    #[error("rbd-mirror has not reported that every other site has it")]
     Transfer,
     /// No rbd-mirror has the image open, so the wait may be long.
     #[error("rbd-mirror may still need it, and is not replicating the image")]
     Peer,
+    /// The image is marked for a resync, which could begin before the OSDs have trimmed the snapshot.
+    #[error(
+        "only the oldest snapshot can be removed until the resync has ended and LUS_MIRROR_RESYNC is cleared"
+    )]
+    Resync,
+}
+
+impl MirrorWait {
+    /// Whether the wait is unlikely to end unless an administrator acts.
+    pub fn is_long(self) -> bool {
+        matches!(self, Self::Peer | Self::Resync)
+    }
+}
+
+/// The ID of the snapshot up to which journal-based mirroring is making a full copy.
+pub(crate) fn sync_point(entries: &[SnapshotEntry]) -> Option<u64> {
+    entries.iter().rfind(|it| it.name.starts_with(SYNC_POINT_PREFIX)).map(|it| it.id)
+}
+
+/// Whether one of `ids` is newer than a snapshot that stays. Only then can their removal harm a later full copy.
+pub(crate) fn follows_kept_snapshot(entries: &[SnapshotEntry], ids: &[u64]) -> bool {
+    let oldest = entries.iter().find(|it| it.kind != SnapshotKind::Mirror && !ids.contains(&it.id));
+    oldest.is_some_and(|oldest| ids.iter().any(|id| *id > oldest.id))
 }
 
 /// The progress of an image's peers.
@@ -51,7 +76,7 @@ impl<'a> Peers<'a> {
                 .iter()
                 .for_each(|peer| linked.entry(peer.as_str()).or_default().push(entry.id));
         }
-        let sync_point = entries.iter().rfind(|it| it.name.starts_with(SYNC_POINT_PREFIX)).map(|it| it.id);
+        let sync_point = sync_point(entries);
         let has_peers = !linked.is_empty() || sync_point.is_some();
         has_peers.then_some(Self { entries, linked, sync_point, have_copies: false, is_attached: false })
     }
@@ -93,6 +118,9 @@ impl Image {
     pub async fn mirror_wait(&self, pool: &Pool, ids: &[u64]) -> Result<Option<MirrorWait>> {
         let entries = pool.snapshot_entries(self.id()).await?;
         let Some(peers) = Peers::of(&entries) else { return Ok(None) };
+        if follows_kept_snapshot(&entries, ids) && pool.awaits_resync(self.id()).await? {
+            return Ok(Some(MirrorWait::Resync));
+        }
         let have_copies = self.has_complete_copies(peers.linked.len()).await?;
         let is_attached = pool.is_watched_by_mirror(self.id()).await?;
         Ok(Peers { have_copies, is_attached, ..peers }.wait(ids))
@@ -115,6 +143,7 @@ impl Image {
             Some(_) => pool.mark_for_resync(self.id(), CAUSE).await?,
             None => {}
         }
+        pool.record_removal(self.id(), entry.id).await?;
         match entry.kind {
             SnapshotKind::Trashed => self.finish_snapshot_removal(entry.id).await?,
             _ => self.remove_snapshot(&entry.name).await?,

@@ -27,6 +27,16 @@ impl ImageHeader {
 }
 
 impl Pool {
+    /// Whether an image was marked at this site, so that a resync of its copy may begin at any time.
+    pub(crate) async fn awaits_resync(&self, image_id: &str) -> Result<bool> {
+        let header = self.image_header(image_id, &[RESYNC_KEY]).await?;
+        if !header.metadata.contains_key(RESYNC_KEY) {
+            return Ok(false);
+        }
+        let Some(global_id) = self.mirror_ids().await?.remove(image_id) else { return Ok(false) };
+        Ok(header.resync_mark(&global_id).is_some_and(|mark| mark.image_id == image_id))
+    }
+
     /// Marks an image, if it is mirrored. Call this before the change that `cause` names.
     ///
     /// # Errors

@@ -182,6 +182,11 @@ pub trait ImageSnapshots: Send + Sync + 'static {
     /// Returns the reason if a snapshot must stay for rbd-mirror.
     fn mirror_wait<'a>(&'a self, name: &'a str) -> Boxed<'a, Result<Option<lusd_ceph::MirrorWait>, Error>>;
 
+    /// Returns a task that marks the image for a resync if a full copy meets an untrimmed snapshot. It keeps the image open.
+    fn watch_full_copies(&self) -> Option<Boxed<'static, ()>> {
+        None
+    }
+
     /// Tells after each snapshot by any client whether this daemon has refused it.
     fn refusals(&self) -> Option<tokio::sync::watch::Receiver<bool>>;
 

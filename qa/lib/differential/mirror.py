@@ -51,6 +51,8 @@ class Mirror:
             return any(it["id"] not in old and it["namespace"].get("complete") for it in await self._snapshots(disk))
 
         await until("the resync has ended", is_replaced)
+        if b"lus_resync" in await disk.site.run(f"rbd image-meta list {disk.image}"):
+            await disk.site.run(f"rbd image-meta remove {disk.image} lus_resync")
 
     async def _transfer(self, disk: Disk) -> tuple[str, int, int]:
         """Returns the name of an up-to-date copy, and the model's times around its snapshot."""

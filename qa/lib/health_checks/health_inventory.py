@@ -108,6 +108,7 @@ CAUSES = (
     Cause("LUS_IMAGE_OPTION", "an image or a pool sets rbd_cache", QUARANTINE, "unsafe_option"),
     Cause("LUS_MIRROR_CLONE", "a clone is mirrored", OPERATIONS, "notes"),
     Cause("LUS_MIRROR_RESYNC", "a rollback, a shrink or a flatten", "qa/checks/second-copies", "resync_is_reported"),
+    Cause("LUS_MIRROR_RESYNC", "a full copy with an untrimmed snapshot", "qa/checks/second-copies", "first_copy_is_early"),
     Cause("LUS_MIRROR_RESYNC", "the forced removal of a snapshot", "qa/checks/second-copies", "peer_is_down"),
     Cause("LUS_SCHEDULE_RETENTION", "an expired snapshot is not mirrored yet", "qa/checks/second-copies", "schedule_waits"),
     Cause("LUS_SNAPSHOT_REFUSED", "RBD's limits delay earlier writes", "qa/checks/second-copies", "snapshot_is_refused"),

@@ -158,6 +158,9 @@ impl SnapshotWorker {
         if let Some(refusals) = steps.image.refusals() {
             task.spawn(report_refusals(service.clone(), unit.id, refusals));
         }
+        if let Some(watch) = steps.image.watch_full_copies() {
+            task.spawn(watch.in_current_span());
+        }
         task.spawn(steps.run(lock.clone()).in_current_span());
         Self { queues: queues.clone(), service: service.clone(), lu: unit.id, lock, _task: task }
     }

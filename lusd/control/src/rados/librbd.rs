@@ -415,6 +415,11 @@ impl ImageSnapshots for CephSnapshots {
         })
     }
 
+    fn watch_full_copies(&self) -> Option<Boxed<'static, ()>> {
+        let (image, pool) = (self.image.clone(), self.pool.clone());
+        Some(Box::pin(async move { image.watch_full_copies(&pool).await }))
+    }
+
     fn refusals(&self) -> Option<tokio::sync::watch::Receiver<bool>> {
         self.image.snapshot_refusals()
     }

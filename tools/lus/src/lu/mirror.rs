@@ -27,10 +27,10 @@ impl Disk {
         self.with(OpenMode::ReadOnly, async |image| Ok(image.mirror_wait(&self.pool, &ids).await?)).await
     }
 
-    /// Fails with EBUSY if `snapshots` must stay for an rbd-mirror that is not running. Changes nothing.
+    /// Fails with EBUSY if `snapshots` must stay for a resync, or for an rbd-mirror that is not running. Changes nothing.
     pub(super) async fn check_mirror_runs(&self, snapshots: &[SnapshotEntry]) -> Result<()> {
         match self.mirror_wait(snapshots).await? {
-            Some(MirrorWait::Peer) => Err(self.needed_by_mirror(MirrorWait::Peer)),
+            Some(wait) if wait.is_long() => Err(self.needed_by_mirror(wait)),
             _ => Ok(()),
         }
     }
@@ -40,7 +40,7 @@ impl Disk {
     pub(super) async fn until_mirrored(&self, snapshots: &[SnapshotEntry]) -> Result<bool> {
         let (deadline, mut has_waited) = (Instant::now() + TRANSFER_TIMEOUT, false);
         while let Some(wait) = self.mirror_wait(snapshots).await? {
-            if wait == MirrorWait::Peer || Instant::now() >= deadline {
+            if wait.is_long() || Instant::now() >= deadline {
                 return Err(self.needed_by_mirror(wait));
             }
             if !std::mem::replace(&mut has_waited, true) {
@@ -144,7 +144,8 @@ pub(super) async fn resync_advice(disk: &Disk) -> String {
 /// A resync starts from the last mirror snapshot that the other site has, so that must be newer than the change.
 fn snapshot_resync_advice(disk: &Disk) -> String {
     format!(
-        "afterwards, take a mirror snapshot and wait until it is copied (see doc/site.md), then run at the other site: {}",
+        "afterwards, take a mirror snapshot and wait until it is copied and removed snapshots are trimmed \
+         (see doc/site.md), then run at the other site: {}",
         resync_command(disk)
     )
 }

@@ -1,0 +1,144 @@
+//! Detects a full copy by rbd-mirror that runs before the OSDs have trimmed a removed snapshot.
+//!
+//! Such a copy can lose data (see `mirror_guard`), and LUS cannot delay it. So each removal leaves a record in the image's
+//! header. The owner watches the peers until the snapshot is trimmed, and marks the image for a resync if one makes a full
+//! copy. The records are not image metadata, which clones and copies would inherit.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+
+use crate::directory::MIRRORING;
+use crate::mirror_guard::{follows_kept_snapshot, sync_point};
+use crate::{Error, Image, Pool, ReadOp, Result, SnapshotEntry, WriteOp};
+
+/// Begins the omap key of a record. The snapshot's ID follows.
+const RECORD_PREFIX: &str = "lus_untrimmed_";
+/// The omap key that `rbd_mirroring` has while the pool's mirroring is enabled.
+const MODE_KEY: &str = "mirror_mode";
+/// How often the peers' status is read while there are records.
+const PEER_POLL: Duration = Duration::from_secs(2);
+/// How often the monitors are asked whether the snapshots are trimmed.
+const TRIM_POLL: Duration = Duration::from_secs(30);
+const CAUSE: &str = "a full copy with an untrimmed snapshot";
+
+fn record_key(id: u64) -> String {
+    format!("{RECORD_PREFIX}{id}")
+}
+
+impl Pool {
+    /// Records that the snapshot `id` is about to be removed, if that could harm a full copy.
+    pub(crate) async fn record_removal(&self, image_id: &str, id: u64) -> Result<()> {
+        let may_be_mirrored = match self.read(MIRRORING, ReadOp::new().omap_vals_by_keys([MODE_KEY])).await {
+            Err(error) if error.is_not_found() => false,
+            reply => reply?.omap.contains_key(MODE_KEY),
+        };
+        if may_be_mirrored && follows_kept_snapshot(&self.snapshot_entries(image_id).await?, &[id]) {
+            let op = WriteOp::new().assert_exists().omap_set([(record_key(id), String::new())]);
+            self.write(&Image::header_object_of(image_id), op).await?;
+        }
+        Ok(())
+    }
+
+    /// The IDs of the removed snapshots that the OSDs of an image's data pool have yet to trim.
+    async fn trim_queue(&self, image_id: &str) -> Result<Vec<Range<u64>>> {
+        let pool_id = self.image_header(image_id, &[]).await?.data_pool_id.unwrap_or(self.id());
+        // As JSON, only `osd dump` has the queue, and its size grows with the number of OSDs.
+        let (text, _) =
+            self.cluster().mon_command(r#"{"prefix": "osd pool ls", "detail": "detail"}"#).await?;
+        parse_trim_queue(&String::from_utf8_lossy(&text), pool_id)
+            .ok_or_else(|| Error::Malformed { object: "osd pool ls".to_owned(), what: "removed_snaps_queue" })
+    }
+}
+
+/// Finds a pool's queue in the output of `ceph osd pool ls detail`. Each interval is `START~LENGTH`, in hexadecimal.
+fn parse_trim_queue(text: &str, pool_id: i64) -> Option<Vec<Range<u64>>> {
+    let (heading, mut lines) = (format!("pool {pool_id} '"), text.lines());
+    lines.find(|line| line.starts_with(&heading))?;
+    let mut details = lines.take_while(|line| !line.starts_with("pool "));
+    let queue = details.find_map(|line| line.trim().strip_prefix("removed_snaps_queue ")).unwrap_or("");
+    let interval = |text: &str| {
+        let (start, len) = text.trim().split_once('~')?;
+        let start = u64::from_str_radix(start, 16).ok()?;
+        Some(start..start.checked_add(u64::from_str_radix(len, 16).ok()?)?)
+    };
+    queue.trim_matches(['[', ']']).split_terminator(',').map(interval).collect()
+}
+
+impl Image {
+    /// Marks the image for a resync whenever a full copy meets an untrimmed snapshot. The image's owner runs this, and drops
+    /// the future before it closes the image. `pool` is the image's pool.
+    pub async fn watch_full_copies(&self, pool: &Pool) {
+        let mut updates = self.watch_update();
+        loop {
+            if let Err(error) = self.watch_until_trimmed(pool).await {
+                tracing::debug!("cannot check for untrimmed snapshots, retrying: {error}");
+                sleep(TRIM_POLL).await;
+            } else if updates.next().await.is_none() {
+                return;
+            }
+        }
+    }
+
+    async fn watch_until_trimmed(&self, pool: &Pool) -> Result<()> {
+        let (header, mut next_query) = (self.header_object(), Instant::now() + TRIM_POLL);
+        loop {
+            let records = pool.snapshot(&header, RECORD_PREFIX).await?.omap;
+            if records.is_empty() {
+                return Ok(());
+            }
+            let entries = pool.snapshot_entries(self.id()).await?;
+            let ids = records.keys().filter_map(|key| key.strip_prefix(RECORD_PREFIX)?.parse::<u64>().ok());
+            // A removal that is still running ends with a header update. The snapshot is in the queue by then.
+            let removed = Vec::from_iter(ids.filter(|id| entries.iter().all(|it| it.id != *id)));
+            if removed.is_empty() {
+                return Ok(());
+            }
+            let end = self.end_of_full_copy(&entries).await?;
+            let is_copied =
+                |id: &u64| end.is_some_and(|end| *id < end) && follows_kept_snapshot(&entries, &[*id]);
+            if removed.iter().any(is_copied) || Instant::now() >= next_query {
+                let queue = pool.trim_queue(self.id()).await?;
+                next_query = Instant::now() + TRIM_POLL;
+                let (untrimmed, trimmed): (Vec<u64>, Vec<u64>) =
+                    removed.into_iter().partition(|id| queue.iter().any(|range| range.contains(id)));
+                if untrimmed.iter().any(is_copied) {
+                    pool.mark_for_resync(self.id(), CAUSE).await?;
+                    sleep(TRIM_POLL).await;
+                }
+                if !trimmed.is_empty() {
+                    let keys = Vec::from_iter(trimmed.into_iter().map(record_key));
+                    pool.write(&header, WriteOp::new().assert_exists().omap_rm_keys(keys)).await?;
+                }
+            }
+            sleep(PEER_POLL).await;
+        }
+    }
+
+    /// Returns the ID of the snapshot up to which a peer is making a full copy. With several peers, it may be too high.
+    async fn end_of_full_copy(&self, entries: &[SnapshotEntry]) -> Result<Option<u64>> {
+        let oldest_of =
+            |peer: &String| entries.iter().find(|it| it.mirror_peers.contains(peer)).map(|it| it.id);
+        let end = entries.iter().flat_map(|it| &it.mirror_peers).filter_map(oldest_of).max();
+        match end {
+            Some(end) => Ok(self.is_in_full_copy().await?.then_some(end)),
+            None => Ok(sync_point(entries)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn trim_queue_is_hexadecimal_and_belongs_to_its_pool() {
+        let text = "pool 1 'a' replicated\npool 12 'b' erasure\n\tremoved_snaps_queue [4~1,1a~10]\n\
+                    pool 13 'c' replicated\n\tremoved_snaps_queue [4]\n\n";
+        assert_eq!(parse_trim_queue(text, 1), Some(vec![]));
+        assert_eq!(parse_trim_queue(text, 12), Some(vec![4..5, 26..42]));
+        assert_eq!(parse_trim_queue(text, 13), None);
+        assert_eq!(parse_trim_queue(text, 2), None);
+    }
+}
