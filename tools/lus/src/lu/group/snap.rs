@@ -24,6 +24,8 @@ use crate::lu::{LuCommand, rollback};
 
 /// How long a failed attempt waits for the members' owners to remove its snapshots. A failover takes a few seconds.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long the command looks for a full pool after a snapshot has failed.
+const FULL_POOL_TIMEOUT: Duration = Duration::from_secs(3);
 
 const CREATE_EXAMPLES: &str = "Examples:\
  \n    lus lu group snap create db monday\
@@ -255,9 +257,28 @@ async fn create(session: &Session, name: &GroupName, snapshot: &str) -> Result<R
         }
         Err(SnapshotError::Store(error)) => Err(error.into()),
         Err(error) => {
-            Err(Failure::new(Errno::EAGAIN, format!("snapshot {name}@{snapshot} was not created: {error}")))
+            let (errno, why) = match tokio::time::timeout(FULL_POOL_TIMEOUT, full_pool(session, &group)).await
+            {
+                Ok(Some(full)) => (Errno::ENOSPC, full.to_string()),
+                _ => (Errno::EAGAIN, error.to_string()),
+            };
+            Err(Failure::new(errno, format!("snapshot {name}@{snapshot} was not created: {why}")))
         }
     }
+}
+
+/// Returns the error for a member's pool that is full. The owners refuse snapshots there.
+async fn full_pool(session: &Session, group: &DiskGroup) -> Option<lusd_ceph::Error> {
+    let mut probed = BTreeSet::new();
+    for id in &group.members {
+        if let Ok(disk) = Disk::of_id(session, id).await
+            && probed.insert(disk.pool.id())
+            && let Err(full @ lusd_ceph::Error::PoolFull(_)) = disk.pool.require_room().await
+        {
+            return Some(full);
+        }
+    }
+    None
 }
 
 /// Removes the group's snapshots with this name, or all of them, including those whose removal was interrupted. Needs
