@@ -18,7 +18,7 @@ const LOOKUPS: usize = 64;
 /// Maximum size of one image read, in bytes.
 const READ_CHUNK: u64 = 4 << 20;
 
-fn object_name(header: &ImageHeader, number: u64) -> String {
+pub(crate) fn object_name(header: &ImageHeader, number: u64) -> String {
     format!("{}.{number:016x}", header.object_prefix)
 }
 
@@ -85,7 +85,7 @@ impl Image {
     }
 
     /// Reads the image data that maps to object `number`, up to image offset `end`.
-    async fn read_object(&self, header: &ImageHeader, number: u64, end: u64) -> Result<Vec<u8>> {
+    pub(crate) async fn read_object(&self, header: &ImageHeader, number: u64, end: u64) -> Result<Vec<u8>> {
         let mut content = Vec::new();
         for start in stripe_units(header, number) {
             let end = end.min(start + header.layout.contiguous());
@@ -97,7 +97,7 @@ impl Image {
     }
 
     /// Returns the parent overlap: the number of leading bytes that the image may read from its parent.
-    async fn overlap(&self) -> Result<u64> {
+    pub(crate) async fn overlap(&self) -> Result<u64> {
         self.call("rbd_get_overlap", |inner| {
             let mut overlap = 0;
             // SAFETY: the handle is live and `overlap` is a valid out pointer.

@@ -33,6 +33,7 @@ mod blocks;
 mod chain;
 mod cluster;
 mod config_file;
+mod direct_copy_up;
 mod directory;
 mod error;
 mod extents;

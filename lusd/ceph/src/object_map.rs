@@ -1,6 +1,6 @@
-//! Reads the stored object map of an image.
+//! Reads and updates the stored object map of an image.
 
-use crate::{Error, Pool, ReadOp, Result, WriteOp};
+use crate::{Errno, Error, Pool, ReadOp, Result, WriteOp};
 
 /// Size of the object map's header, which precedes the states: the header length, the encoding version and length, and
 /// the object count.
@@ -12,6 +12,8 @@ const HEADER_START: [u8; 10] = [14, 0, 0, 0, 1, 1, 8, 0, 0, 0];
 pub(crate) const STATES_PER_BYTE: u64 = 4;
 /// Number of object map bytes read at a time.
 pub(crate) const MAP_CHUNK: u64 = 64 << 10;
+/// The state of an object that does not exist.
+const OBJECT_NONEXISTENT: u8 = 0;
 /// The state of an object that has changed since the last snapshot.
 const OBJECT_EXISTS: u8 = 1;
 /// The state of an object that exists and has not changed since the last snapshot.
@@ -22,6 +24,13 @@ pub(crate) fn listed(states: &[u8], first: u64) -> impl Iterator<Item = u64> {
     // OBJECT_EXISTS is 1 and OBJECT_EXISTS_CLEAN is 3.
     let exists = states.iter().flat_map(|byte| [6, 4, 2, 0].map(|shift| (byte >> shift) & 1 == 1));
     (first..).zip(exists).filter_map(|(number, exists)| exists.then_some(number))
+}
+
+/// Sets [`OBJECT_EXISTS`] for those objects in `start..end` that have the state `current`.
+fn mark_changed(start: u64, end: u64, current: u8) -> WriteOp {
+    // The range, the new state, and an optional state to which the update is limited.
+    let input = [&start.to_le_bytes()[..], &end.to_le_bytes(), &[OBJECT_EXISTS, 1, current]].concat();
+    WriteOp::new().exec(c"rbd", c"object_map_update", input)
 }
 
 impl Pool {
@@ -46,14 +55,33 @@ impl Pool {
         let map = format!("rbd_object_map.{image_id}");
         let (objects, step) = (self.object_map_len(&map).await?, MAP_CHUNK * STATES_PER_BYTE);
         for start in (0..objects).step_by(step as usize) {
-            let end = objects.min(start + step);
-            // The range, the new state, and an optional state to which the update is limited.
-            let input =
-                [&start.to_le_bytes()[..], &end.to_le_bytes(), &[OBJECT_EXISTS, 1, OBJECT_EXISTS_CLEAN]]
-                    .concat();
-            self.write(&map, WriteOp::new().exec(c"rbd", c"object_map_update", input)).await?;
+            self.write(&map, mark_changed(start, objects.min(start + step), OBJECT_EXISTS_CLEAN)).await?;
         }
         Ok(())
+    }
+
+    /// Enters an object in the stored maps of an image and of its snapshots. Returns false if a snapshot lacks its map, as
+    /// it does for a moment while it is created or removed.
+    pub(crate) async fn list_in_all_maps(&self, image_id: &str, number: u64) -> Result<bool> {
+        let map = format!("rbd_object_map.{image_id}");
+        // A snapshot that is not in the header after this update will copy the updated map.
+        self.list_in_map(&map, number).await?;
+        let mut is_complete = true;
+        for snapshot in self.snapshot_entries(image_id).await? {
+            let has_map = self.list_in_map(&format!("{map}.{:016x}", snapshot.id), number).await?;
+            is_complete &= has_map || !snapshot.has_valid_object_map;
+        }
+        Ok(is_complete)
+    }
+
+    /// Returns false if the map does not exist.
+    async fn list_in_map(&self, map: &str, number: u64) -> Result<bool> {
+        match self.write(map, mark_changed(number, number + 1, OBJECT_NONEXISTENT)).await {
+            Err(error) if error.is_not_found() => Ok(false),
+            // The map ends before the object, or is corrupt. librbd does not use a corrupt map.
+            Err(error) if matches!(error.errno(), Errno::ERANGE | Errno::EINVAL) => Ok(true),
+            written => written.map(|_| true),
+        }
     }
 
     /// Passes to `found` each of an image's first `objects` objects that its object map marks as existing. A missing map

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use lusd_ceph::{Errno, Error, Features, Image, Layout, Pool, ReadOp, SnapshotKind};
 
 use crate::data_objects::{DataObjects, is_plain, object_name};
+use crate::object_parts::Part;
 use crate::space::{ImageSpace, Room};
 
 /// An image that is open in librbd, with the exclusive lock. The methods are those of [`Image`].
@@ -25,8 +26,8 @@ pub(crate) trait Librbd: Clone + Send + Sync + 'static {
         len: u64,
         is_thick: bool,
     ) -> impl Future<Output = Result<(), Errno>> + Send + 'static + use<Self>;
-    /// Submits the request before it returns.
-    fn copy_up(&self, offset: u64) -> impl Future<Output = Result<(), Errno>> + Send;
+    /// Copies the objects of `parts` up from the parent. An error does not end the wait for the others.
+    fn copy_up(&self, parts: Vec<Part>) -> impl Future<Output = Result<(), Errno>> + Send;
     fn read(&self, offset: u64, len: usize) -> impl Future<Output = Result<Vec<u8>, Errno>> + Send;
     fn extents_or_all(&self, offset: u64, len: u64) -> impl Future<Output = Vec<(u64, u64)>> + Send;
 
@@ -118,8 +119,17 @@ impl Librbd for OpenImage {
         noted(self.image.zero(offset, len, is_thick), self.space.clone())
     }
 
-    fn copy_up(&self, offset: u64) -> impl Future<Output = Result<(), Errno>> + Send {
-        noted(self.image.copy_up(offset), self.space.clone())
+    async fn copy_up(&self, parts: Vec<Part>) -> Result<(), Errno> {
+        if self.space.is_journaled() {
+            let numbers = Vec::from_iter(parts.iter().map(|part| part.object));
+            return Box::pin(self.image.copy_up_directly(numbers)).await.map_err(|error| error.errno());
+        }
+        let requests = Vec::from_iter(parts.iter().map(|part| self.image.copy_up(part.offset)));
+        let mut result = Ok(());
+        for request in requests {
+            result = result.and(noted(request, self.space.clone()).await);
+        }
+        result
     }
 
     async fn read(&self, offset: u64, len: usize) -> Result<Vec<u8>, Errno> {

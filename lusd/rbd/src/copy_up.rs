@@ -53,12 +53,10 @@ impl<L: Librbd> CopyUps<L> {
             return Ok(());
         }
         let sizes = description.sizes_of(&Vec::from_iter(self.remaining(image, offset, len))).await?;
-        let missing = sizes.iter().filter(|(_, size)| size.is_none());
-        let mut result = Ok(());
-        for request in Vec::from_iter(missing.map(|(part, _)| image.copy_up(part.offset))) {
-            result = result.and(request.await);
+        let missing = Vec::from_iter(sizes.iter().filter(|(_, size)| size.is_none()).map(|(part, _)| *part));
+        if !missing.is_empty() {
+            image.copy_up(missing).await?;
         }
-        result?;
         self.done.insert(image.layout(), description.header.size, sizes.iter().map(|(part, _)| part.object));
         Ok(())
     }

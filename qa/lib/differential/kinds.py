@@ -60,6 +60,9 @@ ALL = (
     Kind("mirror-no-map", NO_MAP, mirror="snapshot"),
     Kind("mirror-coded", data_pool=CODED, mirror="snapshot"),
     Kind("mirror-journal", JOURNAL, mirror="journal"),
+    Kind("clone-journal", f"{JOURNAL},deep-flatten", parents=(OBJECT,)),
+    Kind("clone-striped", STRIPED, parents=(OBJECT,)),
+    Kind("clone-coded", data_pool=CODED, parents=(OBJECT,)),
 )
 
 

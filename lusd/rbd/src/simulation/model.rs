@@ -9,6 +9,7 @@ use tokio::sync::{Notify, RwLock, oneshot};
 
 use super::store::{BLOCK, OBJECTS, SIZE, Store};
 use crate::ceph::{Header, Librbd, Osds};
+use crate::object_parts::Part;
 use crate::space::Room;
 
 /// A safety rule that a test turns off, to prove that the simulation needs it.
@@ -180,8 +181,12 @@ impl Librbd for Model {
         self.change(offset..offset + len, is_thick.then_some(0))
     }
 
-    async fn copy_up(&self, offset: u64) -> Result<(), Errno> {
-        self.request(|store| store.copy_up(store.locate(offset).0)).await
+    async fn copy_up(&self, parts: Vec<Part>) -> Result<(), Errno> {
+        let mut result = Ok(());
+        for Part { offset, .. } in parts {
+            result = result.and(self.request(|store| store.copy_up(store.locate(offset).0)).await);
+        }
+        result
     }
 
     async fn read(&self, offset: u64, len: usize) -> Result<Vec<u8>, Errno> {

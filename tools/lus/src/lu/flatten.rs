@@ -4,8 +4,9 @@
 //! parent.
 
 use lus_map::advice::printable;
+use lus_map::request::Request;
 use lus_map::{LuId, LuName};
-use lusd_ceph::{Chain, Counted, Errno, Features, Image, MirrorState, OpenMode, Pool};
+use lusd_ceph::{Chain, Counted, Errno, Features, Image, ImageHeader, MirrorState, OpenMode, Pool};
 
 use super::disk::Disk;
 use super::family;
@@ -96,8 +97,14 @@ pub(super) async fn flatten(session: &Session, name: &LuName) -> Result<Reply> {
 async fn copy_from_parent(disk: &Disk, data_pool: &Pool) -> Result<lusd_ceph::Result<()>> {
     let mut passes = 0;
     loop {
-        disk.with(OpenMode::ReadOnly, async |image| Ok(image.finish_copyups(&disk.pool, data_pool).await?))
-            .await?;
+        disk.with(OpenMode::ReadOnly, async |image| {
+            // With snapshots, librbd's own copy-up can lose an object in a pool that fills.
+            if !disk.pool.snapshot_entries(&disk.image_id).await?.is_empty() {
+                image.copy_up_all(progress("Copying from parent")).await?;
+            }
+            Ok(image.finish_copyups(&disk.pool, data_pool).await?)
+        })
+        .await?;
         let pass = disk
             .with(OpenMode::ReadWrite, async |image| Ok(image.flatten(progress("Flattening image")).await));
         passes += 1;
@@ -106,6 +113,24 @@ async fn copy_from_parent(disk: &Disk, data_pool: &Pool) -> Result<lusd_ceph::Re
             flattened => return Ok(flattened),
         }
     }
+}
+
+/// Makes the owner of a clone reload its object map before a shrink, if a failed flatten may have created objects that
+/// only the stored map lists. Once the snapshots are gone, the shrink would skip them, and a later grow expose their data.
+///
+/// # Errors
+/// EBUSY if the owner does not reopen the image.
+pub(super) async fn reload_object_map(session: &Session, disk: &Disk, header: &ImageHeader) -> Result<()> {
+    if header.head_parent().is_some()
+        && header.features.contains(Features::OBJECT_MAP)
+        && disk.map.daemons_know_operations()
+        && disk.pool.snapshot_sequence(&disk.image_id).await? != 0
+        && disk.pool.snapshot_entries(&disk.image_id).await?.is_empty()
+    {
+        daemons::require_reopenable(session, &[disk.lu.id]).await?;
+        daemons::reopen(session, Request::ReopenImage { image_id: disk.image_id.clone() }).await?;
+    }
+    Ok(())
 }
 
 /// Checks that all open descendants of the LU can be reopened before its parent's snapshot is removed. Returns the

@@ -5,6 +5,7 @@ use lus_map::{Backend, Lu, LuName, change};
 use lusd_ceph::{Errno, OpenMode};
 
 use super::disk::{Disk, no_such_lu};
+use super::flatten::reload_object_map;
 use super::mirror::warn_of_resync;
 use super::progress::progress;
 use crate::cli::error::{Failure, Result};
@@ -59,6 +60,7 @@ async fn resize_rbd(session: &Session, lu: &Lu, size: Size, really: bool) -> Res
         // In a full pool, librbd would grow the image and mark its object map as invalid.
         disk.pool.require_room().await?;
     } else {
+        reload_object_map(session, &disk, &header).await?;
         disk.mark_for_resync("a shrink").await?;
     }
     let resized = disk.with(OpenMode::ReadWrite, async |image| {
