@@ -157,6 +157,8 @@ codes! {
          detail for the cause";
     PoolFull "LUS_POOL_FULL" Warn, "1 pool is full or nearly so", "{} reports of a pool that is full or nearly so",
         "a pool that holds logical units has little or no free space", "add OSDs, raise the pool's quota, or remove data";
+    PoolSilent "LUS_POOL_SILENT" Warn, "1 pool does not answer", "{} reports of a pool that does not answer",
+        "requests to a pool hang, so a daemon cannot tell whether the pool is full", "repair the inactive placement groups or slow OSDs that Ceph reports";
     LuNoOwner "LUS_LU_NO_OWNER" Err, "1 logical unit has no owner that is up", "{} logical units have no owner that is up",
         "a logical unit is not assigned to any daemon that is up", "start a daemon, or mark one in: lus daemon in ID";
     LuNotServed "LUS_LU_NOT_SERVED" Err, "1 logical unit is not served by its owner", "{} logical units are not served by their owners",

@@ -27,6 +27,8 @@ const SLOW_PROBE: Duration = Duration::from_millis(500);
 const COMMAND_WAIT: Duration = Duration::from_secs(10);
 /// The most probes in flight. Those for hung placement groups stay, because an OSD would keep cancelled ones too.
 const PROBES_MAX: usize = 4;
+/// How long all probes hang before that is reported.
+const HANG_REPORT: Duration = Duration::from_secs(30);
 
 /// The results of the probes so far.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -60,11 +62,12 @@ pub struct PoolSpace {
 pub struct ProbeMark(u64);
 
 impl PoolSpace {
-    /// Starts probing `pool`. `on_result` is told after each probe whether the pool is full.
+    /// Starts probing `pool`. `on_result` is told after each probe whether the pool is full. While all probes
+    /// hang, it gets `None` twice a second, and the last result stays in force.
     ///
     /// # Errors
     /// ENOENT if the pool is gone.
-    pub async fn watch(pool: &Pool, on_result: impl FnMut(bool) + Send + 'static) -> Result<Self> {
+    pub async fn watch(pool: &Pool, on_result: impl FnMut(Option<bool>) + Send + 'static) -> Result<Self> {
         let probe = FullProbe::new(pool).await?;
         let probe = move |number| {
             let probe = probe.clone();
@@ -76,7 +79,7 @@ impl PoolSpace {
     fn with_probe<F: Future<Output = Option<bool>> + Send + 'static>(
         pool: &str,
         probe: impl Fn(u64) -> F + Send + 'static,
-        on_result: impl FnMut(bool) + Send + 'static,
+        on_result: impl FnMut(Option<bool>) + Send + 'static,
     ) -> Self {
         let state = Arc::<State>::default();
         let prober = tokio::spawn(run(state.clone(), probe, on_result)).abort_handle();
@@ -159,10 +162,10 @@ impl Pool {
 async fn run<F: Future<Output = Option<bool>> + Send + 'static>(
     state: Arc<State>,
     probe: impl Fn(u64) -> F,
-    mut on_result: impl FnMut(bool),
+    mut on_result: impl FnMut(Option<bool>),
 ) {
     let (mut probes, mut in_flight, mut object, mut next_object) = (JoinSet::new(), HashSet::new(), 0, 1);
-    let mut newest = Instant::now();
+    let (mut newest, mut last_sent) = (Instant::now(), Instant::now());
     loop {
         if in_flight.len() < PROBES_MAX {
             if in_flight.contains(&object) || (in_flight.is_empty() && !state.is_full.load(Relaxed)) {
@@ -171,7 +174,10 @@ async fn run<F: Future<Output = Option<bool>> + Send + 'static>(
             in_flight.insert(object);
             let result = probe(object);
             let begun = Instant::now();
+            last_sent = begun;
             probes.spawn(async move { (object, begun, result.await) });
+        } else if last_sent.elapsed() >= HANG_REPORT {
+            on_result(None);
         }
         let Ok(Some(first)) = timeout(SLOW_PROBE, probes.join_next()).await else { continue };
         let mut last = None;
@@ -186,7 +192,7 @@ async fn run<F: Future<Output = Option<bool>> + Send + 'static>(
         }
         if let Some(is_full) = last {
             state.publish(is_full);
-            on_result(is_full);
+            on_result(Some(is_full));
         }
         state.is_asked.store(false, Relaxed);
         sleep(BUSY_INTERVAL).await;

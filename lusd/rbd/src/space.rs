@@ -74,13 +74,29 @@ impl PoolSpaces {
         Ok(pools.entry(pool.id()).or_insert_with(|| Arc::downgrade(&new)).upgrade().unwrap_or(new))
     }
 
-    fn reporter(&self, pool: String) -> impl FnMut(bool) + Send + use<> {
-        let (health_checks, mut was_full) = (self.health_checks.clone(), false);
+    fn reporter(&self, pool: String) -> impl FnMut(Option<bool>) + Send + use<> {
+        let (health_checks, mut was_full, mut was_silent) = (self.health_checks.clone(), false, false);
         let about = HealthSubject::Named(format!("pool '{pool}'"));
         let text = format!(
             "pool '{pool}' is full, so writes to its disks fail; for the OSD or the quota, see: ceph health detail"
         );
-        move |is_full| {
+        move |result: Option<bool>| {
+            let Some(is_full) = result else {
+                let effect = if was_full {
+                    "writes to its disks still fail as in a full pool"
+                } else {
+                    "writes would not stop if it filled up"
+                };
+                let text = format!("pool '{pool}' does not answer, so {effect}; see: ceph health detail");
+                if health_checks.raise_for(HEALTH_EXPIRY, Code::PoolSilent, about.clone(), text) {
+                    warn!(pool, was_full, "probes for a full pool hang; keeping their last result");
+                }
+                was_silent = true;
+                return;
+            };
+            if std::mem::take(&mut was_silent) {
+                health_checks.clear(Code::PoolSilent, &about);
+            }
             if is_full && health_checks.raise_for(HEALTH_EXPIRY, Code::PoolFull, about.clone(), &text) {
                 warn!(pool, "pool is full; refusing writes");
             } else if !is_full && was_full && health_checks.clear(Code::PoolFull, &about) {
