@@ -103,8 +103,9 @@ impl Image {
                 next_query = Instant::now() + TRIM_POLL;
                 let (untrimmed, trimmed): (Vec<u64>, Vec<u64>) =
                     removed.into_iter().partition(|id| queue.iter().any(|range| range.contains(id)));
-                if untrimmed.iter().any(is_copied) {
-                    pool.mark_for_resync(self.id(), CAUSE).await?;
+                if let Some(end) = end.filter(|_| untrimmed.iter().any(is_copied)) {
+                    // The ID tells a resync that went wrong from the copy that it was to repair.
+                    pool.mark_for_resync(self.id(), &format!("{CAUSE} (up to snapshot ID {end})")).await?;
                     sleep(TRIM_POLL).await;
                 }
                 if !trimmed.is_empty() {
