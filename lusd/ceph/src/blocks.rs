@@ -1,7 +1,8 @@
-//! Blocking reads and writes of an image, for administration. The data path is in `io`.
+//! Reads and writes of an image, for administration and copy-ups. The data path is in `io`.
 
 use lusd_ceph_sys as sys;
 
+use crate::pending::Pending;
 use crate::{Errno, Error, IO_MAX_BYTES, Image, Result};
 
 /// Converts a librbd return value (a byte count or a negated errno) into a `Result`.
@@ -19,18 +20,24 @@ fn check_len(len: usize) -> Result<()> {
 impl Image {
     /// Reads up to `len` bytes at `offset`. The result is shorter at the end of the image.
     ///
+    /// It occupies no blocking thread, so reads of a hung parent cannot delay the calls for other images.
+    ///
     /// # Errors
     /// The errors of librbd; [`Error::InvalidArgument`] for more than [`IO_MAX_BYTES`].
     pub async fn read_at(&self, offset: u64, len: usize) -> Result<Vec<u8>> {
+        const OP: &str = "rbd_aio_read";
         check_len(len)?;
-        self.call("rbd_read", move |inner| {
-            let mut data = vec![0u8; len];
-            // SAFETY: the handle is valid and `data` holds `len` bytes.
-            let rc = unsafe { sys::rbd_read(inner.raw(), offset, len, data.as_mut_ptr().cast()) };
-            data.truncate(transferred("rbd_read", inner.name(), rc)?);
-            Ok(data)
-        })
-        .await
+        let _pending = Pending::begin(OP);
+        let failed = |errno| Error::Os { op: OP, object: self.inner.name().to_owned(), errno };
+        let request = {
+            let mut buffer = vec![0u8; len];
+            let data = buffer.as_mut_ptr();
+            // SAFETY: the handle is valid, and the operation owns the `len` bytes at `data` until it completes.
+            self.submit_with_buffer(buffer, &|image, completion| unsafe {
+                sys::rbd_aio_read(image, offset, len, data.cast(), completion)
+            })
+        };
+        request.map_err(failed)?.await.map_err(failed)
     }
 
     /// Writes `data` at `offset`, durably. Data that is all zeroes takes no space. The caller holds the exclusive lock.

@@ -52,7 +52,9 @@ struct Observed<F> {
 
 /// The argument of librbd's callback for an operation whose result goes to a future.
 struct Awaited {
-    sender: oneshot::Sender<Result<(), Errno>>,
+    sender: oneshot::Sender<Result<Vec<u8>, Errno>>,
+    /// The destination of a read. It is empty for other operations.
+    buffer: Vec<u8>,
     /// Keeps the image open. Dropping the last reference closes it on a background thread.
     image: Image,
 }
@@ -315,8 +317,18 @@ impl Image {
         &self,
         call: &dyn Fn(sys::rbd_image_t, sys::rbd_completion_t) -> i32,
     ) -> Result<impl Future<Output = Result<(), Errno>> + Send + use<>, Errno> {
+        let request = self.submit_with_buffer(Vec::new(), call)?;
+        Ok(async { request.await.map(drop) })
+    }
+
+    /// Keeps `buffer` alive until the operation completes, and returns the part that librbd has filled.
+    pub(crate) fn submit_with_buffer(
+        &self,
+        buffer: Vec<u8>,
+        call: &dyn Fn(sys::rbd_image_t, sys::rbd_completion_t) -> i32,
+    ) -> Result<impl Future<Output = Result<Vec<u8>, Errno>> + Send + use<>, Errno> {
         let (sender, receiver) = oneshot::channel();
-        let awaited = Box::into_raw(Box::new(Awaited { sender, image: self.clone() }));
+        let awaited = Box::into_raw(Box::new(Awaited { sender, buffer, image: self.clone() }));
         let mut completion: sys::rbd_completion_t = std::ptr::null_mut();
         // SAFETY: the callback runs once and takes ownership of `awaited`, unless librbd rejects the operation.
         unsafe {
@@ -459,16 +471,17 @@ extern "C" fn complete_inspected<F: FnOnce(FinishedRead)>(
     }
 }
 
-/// Completion callback of [`Image::zero`] and [`Image::copy_up`].
+/// Completion callback of [`Image::zero`], [`Image::copy_up`] and [`Image::read_at`].
 extern "C" fn complete_awaited(completion: sys::rbd_completion_t, arg: *mut c_void) {
     // SAFETY: `completion` is live during its callback, and is released exactly once, here. `arg` is the box that was
     // leaked for it.
-    let (result, Awaited { sender, image }) = unsafe {
+    let (result, Awaited { sender, mut buffer, image }) = unsafe {
         let result = sys::rbd_aio_get_return_value(completion);
         sys::rbd_aio_release(completion);
         (result, *Box::from_raw(arg.cast::<Awaited>()))
     };
-    let _ = sender.send(to_result(result));
+    buffer.truncate(result.unsigned_abs());
+    let _ = sender.send(to_result(result).map(|()| buffer));
     drop(image);
 }
 

@@ -370,7 +370,6 @@ unsafe extern "C" {
         max_options: *mut c_int,
     ) -> c_int;
     pub fn rbd_config_pool_list_cleanup(options: *mut rbd_config_option_t, max_options: c_int);
-    pub fn rbd_read(image: rbd_image_t, ofs: u64, len: size_t, buf: *mut c_char) -> ssize_t;
     pub fn rbd_write(image: rbd_image_t, ofs: u64, len: size_t, buf: *const c_char) -> ssize_t;
     pub fn rbd_write_zeroes(
         image: rbd_image_t,
