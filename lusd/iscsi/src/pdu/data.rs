@@ -89,6 +89,7 @@ pub struct DataIn {
 impl DataIn {
     /// # Errors
     /// Fails if both the underflow and overflow bits are set.
+    #[inline]
     pub fn parse(bhs: &Bhs) -> Result<Self, WireError> {
         let status = if bhs.has_flag(STATUS_PRESENT) {
             Some(DataInStatus {

@@ -258,6 +258,7 @@ pub struct ScsiResponse {
 impl ScsiResponse {
     /// # Errors
     /// Fails if the service response is reserved, or if both the underflow and overflow bits are set.
+    #[inline]
     pub fn parse(bhs: &Bhs) -> Result<Self, WireError> {
         let response = match bhs.0[RESPONSE] {
             0 => ServiceResponse::Completed,
