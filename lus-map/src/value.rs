@@ -10,3 +10,4 @@ pub(crate) mod location;
 pub(crate) mod network;
 pub mod size;
 pub(crate) mod time;
+pub(crate) mod version;

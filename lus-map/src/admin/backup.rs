@@ -5,7 +5,7 @@
 //! ```
 //!
 //! The stored bytes of every entity are preserved exactly, even for entity kinds that this version does not know.
-//! `doc/internals/map.md` describes the format.
+//! `lus-map/README.md` describes the format.
 
 mod restore;
 

@@ -1,12 +1,12 @@
 //! The rules behind `lus upgrade status`: determines the next step of a rolling upgrade.
 
-pub use crate::change::upgrade::is_older;
 use crate::change::upgrade::{newest, outdated};
 use crate::map::LusMap;
 use crate::model::DaemonInstance;
 use crate::ok_to_stop::{Obstacle, UnresponsiveDaemons, obstacles};
 use crate::value::id::DaemonId;
 use crate::value::time::Timestamp;
+pub use crate::value::version::is_older;
 
 /// The next step of a rolling upgrade.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -11,6 +11,7 @@ use crate::increment::{KeyChange, Origin};
 use crate::map::LusMap;
 use crate::map::wire::pb;
 use crate::model::{DaemonInstance, WRITER};
+use crate::value::version::{is_older, order};
 
 /// Prefix of the map flag that marks an upgrade in progress. The rest of the flag is the old daemons' writer level (map
 /// format version).
@@ -93,16 +94,6 @@ pub(crate) fn newest<'a>(map: &'a LusMap, own: &'a str) -> &'a str {
 pub(crate) fn outdated<'a>(map: &'a LusMap, own: &'a str) -> impl Iterator<Item = &'a DaemonInstance> {
     let newest = newest(map, own);
     map.daemons().filter(move |daemon| is_older(&daemon.version, newest))
-}
-
-/// Whether version `one` is older than `other`.
-pub fn is_older(one: &str, other: &str) -> bool {
-    order(one) < order(other)
-}
-
-/// The leading numeric components of a version, so that 0.10.1 sorts after 0.9.
-fn order(version: &str) -> Vec<u64> {
-    version.split(['.', '-', '+']).map_while(|part| part.parse().ok()).collect()
 }
 
 #[cfg(test)]

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use prost::Message;
 
-use crate::change::upgrade::is_older;
 use crate::map::LusMap;
 use crate::map::key::Key;
 use crate::map::wire::{Entity, decode_instance, encode_instance, message, pb, uuid};
@@ -13,6 +12,7 @@ use crate::model::crash::{Batch, Blame, Crash, CrashState, FAST_ROUNDS};
 use crate::model::{Backend, DaemonInstance, is_line_text};
 use crate::value::id::{DaemonId, LuId};
 use crate::value::time::Timestamp;
+use crate::value::version::is_older;
 
 /// The number of batches into which a daemon divides its suspects.
 const BATCHES: u32 = 4;
