@@ -39,7 +39,7 @@ Examples:
     lus host test iqn.2026-11.com.example:store iqn.1998-01.com.vmware:esx1 --cleanup
 
 The command maps a new scratch disk to the host, and asks you to write to it. It moves that disk to each daemon, removes it, \
-prints a verdict for each item, and writes an archive like that of lus report. Other disks and hosts are not affected.
+prints a result for each item, and writes an archive like that of lus report. Other disks and hosts are not affected.
 
 It exits with 5 (EIO) if an item fails, and with 61 (ENODATA) if a required item was not seen. If standard input is empty, it \
 asks nothing: it begins when the host writes, and ends when the host stops.
