@@ -6,6 +6,7 @@
 //!
 //! After a planned move, the helper also resets the connections itself, once the next holder has announced the address.
 //! These resets have valid sequence numbers, so they pass a stateful firewall that drops the next holder's tickles.
+//! It does the same when `lusd` restarts in place: a daemon that was cut off has connections that no other knows of.
 
 use std::collections::HashMap;
 use std::io::{self, IoSliceMut};
@@ -83,6 +84,13 @@ impl KeptSockets {
         let is_aborted = socket.linger().is_ok_and(|linger| linger == Some(Duration::ZERO));
         let due = if is_aborted { now + REMOVAL_WAIT } else { now };
         self.closing.push(Closing { socket, portal: local.ip(), due });
+    }
+
+    /// Like [`close`](Self::close) for every socket.
+    pub(crate) fn close_all(&mut self, now: Instant) {
+        for id in Vec::from_iter(self.sockets.keys().copied()) {
+            self.close(id, now);
+        }
     }
 
     /// Closes the sockets that need not wait any longer. Returns true if others still wait.

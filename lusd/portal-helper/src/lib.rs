@@ -135,7 +135,7 @@ fn serve(socket: &Arc<UnixDatagram>) {
                 Some(Envelope { body: Request::CloseSocket(id), .. }) => kept.close(id, Instant::now()),
                 Some(Envelope { body: Request::Reset, .. }) => {
                     addresses.clear();
-                    kept.clear();
+                    kept.close_all(Instant::now());
                 }
                 Some(Envelope { id, body }) => handle(socket, &mut addresses, &mut announcer, id, body),
                 None => {}
