@@ -106,6 +106,11 @@ impl Socket {
         self.send_segment(data)
     }
 
+    /// Returns when the first segment of the next `send` will arrive.
+    pub(crate) fn next_arrival(&self) -> Instant {
+        self.output.link.arrival(Instant::now(), self.output.last_arrival.get())
+    }
+
     fn send_segment(&self, data: Bytes) -> Instant {
         let (pipe, sent) = (&self.output, Instant::now());
         let arrival = pipe.link.arrival(sent, pipe.last_arrival.get());

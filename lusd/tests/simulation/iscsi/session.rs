@@ -52,7 +52,7 @@ pub(super) type Response = (Pdu, Bytes);
 /// A command that has been sent.
 pub(super) struct Submitted {
     pub(super) tag: u32,
-    /// When its last unsolicited byte reaches the target.
+    /// When its header reaches the target.
     pub(super) arrival: Instant,
     /// Fails if the session ends, or the host forgets the command.
     pub(super) response: oneshot::Receiver<Response>,
@@ -152,10 +152,11 @@ impl Session {
         let flags = direction | attribute | if unsolicited == immediate { FINAL } else { 0 };
         let mut command = Pdu::new(opcode::COMMAND, flags, tag, data.slice(..immediate)).with_lun(lun);
         command.header[field::CDB..][..cdb.len()].copy_from_slice(cdb);
-        let arrival = self.send(command.with(field::TRANSFER_LENGTH, (data.len() + read_bytes) as u32));
+        let arrival = self.socket.next_arrival();
+        let end = self.send(command.with(field::TRANSFER_LENGTH, (data.len() + read_bytes) as u32));
         self.numbering.cmd_sn.set(tag + 1);
-        let arrival = self.send_data(tag, NO_TAG, &data, immediate..unsolicited).unwrap_or(arrival);
-        Submitted { tag, arrival, response: self.expect(tag, data, unsolicited, arrival) }
+        let end = self.send_data(tag, NO_TAG, &data, immediate..unsolicited).unwrap_or(end);
+        Submitted { tag, arrival, response: self.expect(tag, data, unsolicited, end) }
     }
 
     /// Sends ABORT TASK. Returns true if the target says that the task is gone.

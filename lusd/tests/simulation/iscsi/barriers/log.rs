@@ -59,7 +59,7 @@ pub(super) struct Sent {
     pub(super) lu: usize,
     pub(super) request: Request,
     pub(super) issued: Duration,
-    /// When the command left the network.
+    /// When the command's header left the network.
     pub(super) arrived: Duration,
     /// When the daemon first acknowledged the command with its ExpCmdSN, or `Duration::MAX`.
     pub(super) accepted: Duration,
