@@ -20,7 +20,7 @@ fn check_len(len: usize) -> Result<()> {
 impl Image {
     /// Reads up to `len` bytes at `offset`. The result is shorter at the end of the image.
     ///
-    /// It occupies no blocking thread, so reads of a hung parent cannot delay the calls for other images.
+    /// The read occupies no blocking thread, so a hung parent cannot delay the calls for other images.
     ///
     /// # Errors
     /// The errors of librbd; [`Error::InvalidArgument`] for more than [`IO_MAX_BYTES`].

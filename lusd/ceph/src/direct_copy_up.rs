@@ -26,7 +26,7 @@ const SNAPSHOT_MAP_WAIT: Duration = Duration::from_secs(3);
 /// The input with which `assert_snapc_seq` returns ERANGE if the object exists, even if only in a snapshot.
 const ASSERT_ABSENT: &[u8] = &[0; 9];
 
-/// What a copy-up does about a snapshot without an object map.
+/// The policy of a copy-up for a snapshot that has no object map.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum MissingMap {
     Defer,

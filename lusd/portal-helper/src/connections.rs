@@ -6,7 +6,7 @@
 //!
 //! After a planned move, the helper also resets the connections itself, once the next holder has announced the address.
 //! These resets have valid sequence numbers, so they pass a stateful firewall that drops the next holder's tickles.
-//! It does the same when `lusd` restarts in place: a daemon that was cut off has connections that no other knows of.
+//! The helper also resets them when `lusd` restarts in place, because the next holder may not know all connections.
 
 use std::collections::HashMap;
 use std::io::{self, IoSliceMut};
