@@ -6,12 +6,12 @@
 //!   add_removals, store ─► commit the map ─► drop_returns, store
 //! ```
 //!
-//! An interruption can therefore only leave an entry for a holder that exists. Such an entry is ignored, and the holder's
-//! next removal replaces it.
+//! An interruption can therefore only leave an entry for a holder that exists, as can a restore. Such an entry is ignored,
+//! and the holder's next removal replaces it.
 
 mod wire;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::holder::DiskIndex;
 use super::{Access, Disk, Holder, Rules};
@@ -27,6 +27,8 @@ pub const REMEMBERED_BYTES_MAX: usize = 8 << 20;
 pub const REMEMBERED_MAX: usize = 32_768;
 /// For how many writes an entry without rules stays while its target exists. A cloud adds one with each detach.
 pub(super) const UNMAPPED_WRITES: u64 = 2048;
+/// This many of the newest entries without rules stay in a full list. Rules follow a renamed target only through them.
+const LINKS_RESERVED: usize = 4096;
 
 /// The remembered rules. A mapping without rules says that a restricted host or target had the disk, and a host without
 /// rules that it belonged to a restricted target.
@@ -46,6 +48,13 @@ pub struct Removal {
     pub when: Timestamp,
     /// The [`Remembered::version`] that this entry was added to. It orders the entries without a clock.
     version: u64,
+}
+
+impl Removal {
+    /// Orders the removals. A restore adds all entries of its backup in one version, so their times decide.
+    fn order(&self) -> (u64, Timestamp) {
+        (self.version, self.when)
+    }
 }
 
 impl Remembered {
@@ -102,6 +111,13 @@ impl Remembered {
             .chain(mappings.filter_map(|it| Holder::of_mapping(before.map, it)))
             .chain(disks.map(|lu| Holder::Disk(Disk::of(lu))));
         let removed = Vec::from_iter(removed.filter_map(|it| Some((before.rules(&it)?.lasting(), it))));
+        // A leftover entry may have the disk's former name or image.
+        let replaced = BTreeSet::from_iter(
+            removed.iter().filter_map(|(_, it)| Some((it.disk()?.id, it.target(), it.host()))),
+        );
+        self.entries.retain(|it, _| {
+            it.disk().is_none_or(|disk| !replaced.contains(&(disk.id, it.target(), it.host())))
+        });
         let mut restricted = BTreeMap::new();
         for (rules, holder) in &removed {
             let has_context = holder.target().is_some_and(|target| {
@@ -194,14 +210,17 @@ impl Remembered {
         self.trim(after);
     }
 
-    pub(super) fn version_of(&self, holder: &Holder) -> Option<u64> {
-        self.entries.get(holder).map(|it| it.version)
+    pub(super) fn order_of(&self, holder: &Holder) -> Option<(u64, Timestamp)> {
+        self.entries.get(holder).map(Removal::order)
     }
 
-    /// Enforces the bounds. Entries without rules go first, and among equals the oldest.
+    /// Enforces the bounds. Entries without rules go first, except the reserved ones, and among equals the oldest.
     fn trim(&mut self, access: &Access<'_>) -> usize {
         let mut by_worth = Vec::from_iter(self.iter());
-        by_worth.sort_by_key(|(_, it)| (!it.rules.is_empty(), it.version));
+        by_worth.sort_by_key(|(_, it)| (!it.rules.is_empty(), it.order()));
+        let links = by_worth.partition_point(|(_, it)| it.rules.is_empty());
+        let reserved = links.min(LINKS_RESERVED);
+        by_worth[links - reserved..].rotate_left(reserved);
         let (mut count, mut bytes) = (0, 0);
         let excess = by_worth.into_iter().rev().filter(|(holder, removal)| {
             let is_expired = self.version.saturating_sub(removal.version) >= UNMAPPED_WRITES;

@@ -6,6 +6,7 @@
 //! - A host that gets a disk is compared with the way in which it had that disk, also through another target.
 
 use std::cell::OnceCell;
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
@@ -15,6 +16,7 @@ use crate::model::LunMapping;
 use crate::model::key::HostKey;
 use crate::tls::TlsKey;
 use crate::value::id::{Iqn, LuId};
+use crate::value::time::Timestamp;
 
 /// A restriction that no longer applies.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -285,11 +287,13 @@ impl<'a> Comparison<'a> {
         let mut all = Vec::from_iter(own().chain(shared));
         // Access that was revoked earlier does not excuse the end of a later restriction.
         let recency = |it: &Holder| match self.before.rules(it) {
-            Some(_) => Some(u64::MAX),
-            None => self.remembered.version_of(it),
+            Some(_) => Some((u64::MAX, Timestamp(0))),
+            None => self.remembered.order_of(it),
         };
         let latest = all.iter().filter_map(|(_, it)| recency(it)).max();
         all.retain(|(through, it)| recency(it) == latest || (*through == target && it.host().is_some()));
+        // One target can have entries under several names of the disk, of which the first counts.
+        all.sort_by_key(|(_, it)| Reverse(recency(it)));
         all
     }
 

@@ -199,15 +199,30 @@ fn writable_mappings_expire_and_restrictions_stay() {
     assert_eq!(Vec::from_iter(client.remembered.iter().map(|(_, it)| it.rules.is_empty())), [false; 2]);
 }
 
-#[test]
-fn oldest_restriction_makes_room_and_is_counted() {
+fn full_list() -> Remembered {
     use prost::Message;
 
     use crate::map::wire::pb;
     let removal =
         |version| pb::Removal { target: format!("nqn.t{version}"), version, key: true, ..Default::default() };
     let full = pb::Remembered { min_writer: 1, removals: (0..REMEMBERED_MAX as u64).map(removal).collect() };
-    let mut remembered = Remembered::decode(REMEMBERED_MAX as u64, &full.encode_to_vec()).unwrap();
+    Remembered::decode(REMEMBERED_MAX as u64, &full.encode_to_vec()).unwrap()
+}
+
+#[test]
+fn rule_follows_a_renamed_target_when_the_list_is_full() {
+    let mut client = with_host(HostEntry { rule: 1, own: [Some(true), None], ..HostEntry::default() });
+    client.remembered = full_list();
+    let new: Iqn = "nqn.renamed".parse().unwrap();
+    assert!(client.send(|map, origin| change::target::remove(map, origin, &target(), true)));
+    assert!(client.send(|map, origin| change::target::create(map, origin, &new, false)));
+    assert!(client.add_host(&new, 0) && client.attach(&new, Some(0), 0));
+    assert_eq!(client.map.host(&new, &host_name(0)).unwrap().allow, networks(1));
+}
+
+#[test]
+fn oldest_restriction_makes_room_and_is_counted() {
+    let mut remembered = full_list();
     let (map, _) = Site { rule: 1, ..Site::default() }.build();
     assert_eq!(remembered.add_removals(&Access::new(&map, None), &Access::new(&first(), None), START), 1);
     let has = |name: &str| remembered.rules(&Holder::Target(name.parse().unwrap())).is_some();

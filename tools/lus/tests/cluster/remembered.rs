@@ -128,7 +128,8 @@ fn backup_has_the_remembered_restrictions_and_their_damage_stops_no_revocation()
     rados(&f, "put", &[&file]);
     assert!(run(&f, &format!("host rm {host}")).contains(&format!("rm {REMEMBERED_OBJECT}")));
     assert!(run(&f, &format!("map backup {file}")).contains("lacks the remembered"));
-    apply(&f, &json!({"version": 1}), "").data();
+    fs::write(&file, "version: 1\n").unwrap();
+    assert!(run(&f, &format!("apply -i {file} --prune")).contains("may not be remembered"));
     apply(&f, &json!({"targets": [TARGET]}), "").failure(5);
 }
 
@@ -210,4 +211,38 @@ fn access_that_was_revoked_earlier_does_not_hide_a_read_only_mapping() {
         apply(&f, &site(targets), "").data();
         assert!(apply(&f, &site(own(RENAMED, json!("null:a"))), "").failure(1).contains("read-only mapping"));
     }
+}
+
+#[test]
+fn entry_that_a_restore_has_left_does_not_decide_for_a_renamed_disk() {
+    for (first, last) in [("", " --read-only"), (" --read-only", "")] {
+        let (f, dir) = (Fixture::new(), tempfile::tempdir().unwrap());
+        let file = dir.path().join("map").display().to_string();
+        let [old, new] = ["a", "b"].map(|it| format!("{}/{it}", f.map_pool));
+        let [before, after] = [&old, &new].map(|disk| format!("{TARGET} {disk} --host {HOST}"));
+        run(&f, &format!("target create {TARGET}; host add {TARGET} {HOST}; host auth set {TARGET} {HOST}"));
+        run(
+            &f,
+            &format!("lu create {old} 4M; lun map {before}{first}; map backup {file}; lun unmap {before}"),
+        );
+        run(&f, &format!("map restore {file} --confirm replace-map,wider-access; lu rename {old} {new}"));
+        run(&f, &format!("lun map {after} --replace{last}; lun unmap {after}"));
+        assert_eq!(f.lus(&format!("restriction ls --lu {old} -f json")).json(), json!([]));
+        assert_eq!(run(&f, &format!("lun map {after}")).contains("ends the read-only"), first.is_empty());
+    }
+}
+
+#[test]
+fn restore_keeps_the_order_of_removals() {
+    let (f, dir) = (Fixture::new(), tempfile::tempdir().unwrap());
+    let (file, other) = (dir.path().join("map").display().to_string(), "iqn.2026-11.io.lus:other");
+    let target = |name, lun: Value| json!({"name": name, "allow": ["10.0.0.0/8"], "hosts": [{"name": HOST, "luns": [lun]}]});
+    let site = |targets: Value| json!({"disks": [{"name": "null:a", "size": "4M"}], "targets": targets});
+    let reader = target(TARGET, json!({"disk": "null:a", "read_only": true}));
+    for targets in [json!([target(other, json!("null:a")), reader]), json!([reader]), json!([])] {
+        apply(&f, &site(targets), "").data();
+    }
+    run(&f, &format!("map backup {file}; restriction rm --all; map restore {file} --confirm replace-map"));
+    let refused = apply(&f, &site(json!([target(RENAMED, json!("null:a"))])), "");
+    assert!(refused.failure(1).contains("read-only mapping"));
 }
