@@ -59,6 +59,25 @@ def check_dashboard(cluster: clusters.Cluster, api: rest.Api, board: Dashboard) 
     qa.say("the Dashboard changes a LUN and renames a target, and the restrictions stay")
 
 
+def check_full_pool(cluster: clusters.Cluster, api: rest.Api) -> None:
+    def set_full(is_full: bool) -> None:
+        qa.run(["ceph", "osd", "pool", "set-quota", ".lus", "max_objects", str(int(is_full))], env=cluster.env)
+
+        def is_flagged() -> bool:
+            return any("full" in pool["flags_names"].split(",") for pool in cluster.ceph("osd", "dump")["pools"])
+
+        qa.await_true("the quota has taken effect", lambda: is_flagged() == is_full, 120, pause=1)
+
+    cluster.lus("lu", "create", DISK, "16M")
+    cluster.lus("lu", "limit", DISK, "--iops", "100")
+    set_full(True)
+    api.refused(400, "DELETE", f"/disk/{DISK}", "cannot remember", preserve_image="true")
+    status, reply = api.ask("DELETE", f"/disk/{DISK}", preserve_image="false")
+    qa.require(status == 200 and DISK not in cluster.lus("lu", "ls").stdout, f"the deleted disk stays in the map: {reply}")
+    set_full(False)
+    qa.say("while .lus is full, a restricted disk can be deleted, but not detached")
+
+
 def check_cinder(cluster: clusters.Cluster, api: rest.Api) -> None:
     """The volume's image must exist."""
     driver, target, node = cinder_driver.Driver(cluster, api), cinder_driver.TARGET, cinder_driver.HOSTS[0]

@@ -20,7 +20,7 @@ use super::protection;
 use super::session::Session;
 use crate::access::auth;
 use crate::cli::error::{Failure, Result};
-use crate::cli::output::{count, first_few};
+use crate::cli::output::{count, first_few, print_stderr};
 
 /// Maximum attempts while other writers change the map first. Each lost race means that one of them made progress.
 const ATTEMPTS: u32 = 64;
@@ -34,6 +34,8 @@ pub(crate) enum OnEnd {
     Name,
     /// A returning host or disk gets it back. The function can refuse the change for the restrictions that still end.
     Reinstate(fn(&[Ended]) -> Result<()>),
+    /// The change removes a disk whose image is deleted. That disk cannot return, so nothing is remembered.
+    Forget,
 }
 
 /// Commits the change that `intent` makes of the latest map. Also returns that map.
@@ -50,7 +52,8 @@ pub(super) async fn commit(
         let updated = match intent(&map, &session.store().origin())? {
             Change::Already { message } => Some(Updated { map: map.clone(), message, notified: None }),
             Change::Make { increment, message } => {
-                let attempt = Attempt { session, before: &map, increment, notes: vec![message] };
+                let attempt =
+                    Attempt { session, before: &map, increment, notes: vec![message], warnings: Vec::new() };
                 Box::pin(attempt.run(on_end)).await?
             }
         };
@@ -67,6 +70,8 @@ struct Attempt<'a> {
     before: &'a LusMap,
     increment: Increment,
     notes: Vec<String>,
+    /// The failures to remember restrictions.
+    warnings: Vec<String>,
 }
 
 impl Attempt<'_> {
@@ -88,17 +93,18 @@ impl Attempt<'_> {
         self.notes.extend(protection::warning(&ends, self.before, &after));
         let new = Access::new(&after, secrets.as_ref());
         if let Some(stored) = stored {
-            self.notes.extend(eviction_warning(remembered.add_removals(&old, &new, self.session.now())));
+            let evicted = remembered.add_removals(&old, &new, self.session.now());
             // Rules from an outdated map must not replace those that a later removal has stored.
             if remembered != stored {
                 if store.epoch().await? != self.before.epoch() {
                     return Ok(None);
                 }
                 match store.store_remembered(&mut remembered).await {
-                    Ok(true) => {}
+                    // A repeated attempt would find these entries gone, and not report them.
+                    Ok(true) => eviction_warning(evicted).into_iter().for_each(print_stderr),
                     Ok(false) => return Ok(None),
                     Err(error) => {
-                        self.notes.extend(unstored_warning(&stored, &remembered, on_end, &error)?);
+                        self.warnings.extend(unstored_warning(&stored, &remembered, on_end, &error)?);
                         remembered = stored;
                     }
                 }
@@ -113,7 +119,12 @@ impl Attempt<'_> {
             && let Err(error) =
                 store.edit_remembered(|it| it.drop_returns(&old, &new, remembered.version)).await
         {
-            self.notes.push(format!("the remembered restrictions were not updated: {error}"));
+            self.warnings.push(format!("the remembered restrictions were not updated: {error}"));
+        }
+        // Commands that commit in batches, such as `lus apply`, do not show the message of each change.
+        self.warnings.iter().for_each(print_stderr);
+        if matches!(on_end, OnEnd::Reinstate(_)) {
+            self.notes.append(&mut self.warnings);
         }
         Ok(Some(Updated { map: done.map, message: self.notes.join("; "), notified: Some(done.notified) }))
     }
@@ -125,7 +136,7 @@ impl Attempt<'_> {
             Key::Host(_) | Key::Lu(_) => it.old.is_none() || it.new.is_none(),
             _ => false,
         });
-        if !adds_or_removes {
+        if !adds_or_removes || matches!(on_end, OnEnd::Forget) {
             return Ok((None, None));
         }
         let (secrets, remembered) =
@@ -134,7 +145,7 @@ impl Attempt<'_> {
             return Ok((secrets?, Some(remembered?)));
         }
         let failure = remembered.as_ref().err().or(secrets.as_ref().err());
-        self.notes.extend(failure.map(|it| format!("restrictions may not be remembered: {}", it.message)));
+        self.warnings.extend(failure.map(|it| format!("restrictions may not be remembered: {}", it.message)));
         Ok((secrets.ok().flatten(), remembered.ok()))
     }
 

@@ -329,10 +329,19 @@ impl Session {
         &self,
         intent: impl Fn(&LusMap, &Origin) -> std::result::Result<Change, Refusal>,
     ) -> Result<ChangeOutcome> {
+        self.change_with(self.on_end, intent).await
+    }
+
+    /// Like [`change`](Self::change), with `on_end` in place of the session's setting.
+    pub(crate) async fn change_with(
+        &self,
+        on_end: OnEnd,
+        intent: impl Fn(&LusMap, &Origin) -> std::result::Result<Change, Refusal>,
+    ) -> Result<ChangeOutcome> {
         self.load_or_create_map().await?;
         let update = async {
             let _turn = self.commit_turn.acquire().await;
-            commit(self, self.on_end, intent).await
+            commit(self, on_end, intent).await
         };
         let (before, updated) = waiting("the LUS map", update).await?;
         let (map, message, modified) = (updated.map.clone(), updated.message.clone(), updated.changed());

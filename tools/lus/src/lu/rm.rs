@@ -13,6 +13,7 @@ use super::release::claim_if_image;
 use super::{family, former, migrate};
 use crate::cli::error::{Failure, Result};
 use crate::cli::output::{Reply, count, print_stderr};
+use crate::cluster::commit::OnEnd;
 use crate::cluster::image;
 use crate::cluster::session::{ChangeOutcome, NotifyAcks, Session};
 use crate::cluster::state::Lock;
@@ -89,16 +90,18 @@ async fn remove_lu(
     } else {
         Ok(())
     };
-    if let Some(removal) = &removal {
+    let drop_entry = |map: &_, origin: &_| change::lu::remove(map, origin, name, unmap);
+    let changed = if let Some(removal) = &removal {
         let changed = session.change(|map, origin| change::lu::retire(map, origin, name, unmap)).await?;
         removal.remove(session, &changed, id).await?;
-    }
-    let changed = session.change(|map, origin| change::lu::remove(map, origin, name, unmap)).await?;
-    if removal.is_some() {
-        session.remove_record(&id).await?;
         // Entries that a failure leaves match no other disk.
         let _ = session.store().edit_remembered(|all| all.forget_disk(lu)).await;
-    }
+        let changed = session.change_with(OnEnd::Forget, drop_entry).await?;
+        session.remove_record(&id).await?;
+        changed
+    } else {
+        session.change(drop_entry).await?
+    };
     Ok(match remembered {
         Ok(()) => changed.into_reply(),
         Err(failure) => changed.into_reply().note(format!(
