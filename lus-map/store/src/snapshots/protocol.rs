@@ -15,7 +15,7 @@ use std::time::Duration;
 use lus_map::request::{BEING_READ, MemberOutcome, Request, SnapshotRequest, SnapshotStep};
 use lus_map::snapshot_hold::SnapshotHold;
 use lus_map::snapshot_set::{SET_ID_MASK, SetState, SnapshotSet};
-use lus_map::{Backend, Interval, LuId, LusMap, SnapshotScope, Timestamp};
+use lus_map::{Backend, Interval, LuId, LusMap, SnapshotScope, Timestamp, command};
 use tokio::time::{Instant, sleep};
 
 use crate::error::StoreError;
@@ -230,11 +230,13 @@ impl MapStore {
         step: SnapshotStep,
         timeout: Duration,
     ) -> Result<(), SnapshotError> {
+        // A suspension lasts for minutes, and the retries would keep other disks' schedules waiting.
+        let may_succeed = !set.members.iter().any(|id| map.is_suspension_enforced(id));
         let deadline = Instant::now() + timeout;
         loop {
             match self.step(map, set, step, None).await {
                 Err(SnapshotError::Member { .. } | SnapshotError::SlowWatcher)
-                    if Instant::now() < deadline =>
+                    if may_succeed && Instant::now() < deadline =>
                 {
                     sleep(RETRY_DELAY).await
                 }
@@ -279,13 +281,14 @@ impl MapStore {
             }
             if !confirmed.contains_key(id) {
                 let silent = match holders {
-                    Some(_) => "its owner has changed or does not answer",
-                    None => "no daemon that answers serves it",
+                    Some(_) => "its owner has changed or does not answer".to_owned(),
+                    None if map.is_suspension_enforced(id) => format!(
+                        "it is suspended, because it has crashed daemons; first: {}",
+                        command!("lus lu resume {}", map.lu_name(id))
+                    ),
+                    None => "no daemon that answers serves it".to_owned(),
                 };
-                return Err(SnapshotError::Member {
-                    lu: map.lu_name(id),
-                    why: error.unwrap_or_else(|| silent.to_owned()),
-                });
+                return Err(SnapshotError::Member { lu: map.lu_name(id), why: error.unwrap_or(silent) });
             }
         }
         // A notify waits for every watcher. One that does not answer would use up the hold, so wait until it is gone.
