@@ -218,15 +218,24 @@ const NEVER_QUIET: u64 = u64::MAX;
 struct Queue {
     absorbed: u64,
     pending: Pending,
+    /// The kinds that the LU's next owner has got, unless they were raised again since.
+    handed_over: Pending,
+    /// True until the nexus gets its initial POWER ON, or the reset that has replaced it.
+    is_unused: bool,
 }
 
 impl Queue {
+    fn add(&mut self, attention: UnitAttention) {
+        self.pending.add(attention);
+        self.handed_over.remove(attention);
+    }
+
     /// Adds to this nexus's pending set the unit attentions that were raised for the whole LU after generation
     /// `self.absorbed`, and records `now` as the last generation seen.
     fn absorb(&mut self, latest: &[u64; KINDS], now: u64) {
         for attention in UnitAttention::ORDER {
             if latest[attention as usize] > self.absorbed {
-                self.pending.add(attention);
+                self.add(attention);
             }
         }
         self.absorbed = now;
@@ -239,7 +248,12 @@ impl NexusAttentions {
         if let Some(first) = first {
             pending.add(first);
         }
-        let queue = Queue { absorbed: log.generation.load(Ordering::Acquire), pending };
+        let queue = Queue {
+            absorbed: log.generation.load(Ordering::Acquire),
+            pending,
+            handed_over: Pending::default(),
+            is_unused: first == Some(UnitAttention::PowerOn),
+        };
         let nexus_attentions =
             NexusAttentions { quiet_at: AtomicU64::new(NEVER_QUIET), queue: Mutex::new(queue) };
         nexus_attentions.publish(&lock(&nexus_attentions.queue));
@@ -249,7 +263,7 @@ impl NexusAttentions {
     /// Makes a unit attention pending for this nexus alone.
     pub(crate) fn establish(&self, attention: UnitAttention) {
         let mut queue = lock(&self.queue);
-        queue.pending.add(attention);
+        queue.add(attention);
         self.publish(&queue);
     }
 
@@ -264,6 +278,31 @@ impl NexusAttentions {
         UnitAttention::ORDER.into_iter().filter(pending).collect()
     }
 
+    /// Records the unit attentions that the LU's next owner gets. They stay pending, because commands still arrive during
+    /// a handover.
+    pub(crate) fn set_handed_over(&self, attentions: &[UnitAttention]) {
+        let mut queue = lock(&self.queue);
+        queue.handed_over = Pending::default();
+        attentions.iter().for_each(|attention| queue.handed_over.add(*attention));
+    }
+
+    /// Clears the unit attentions that were handed over, when the LU returns. A reset stays, because its report tells the
+    /// forwarder about the LU's barriers. For an unused nexus it becomes POWER ON again, which no handover passes on.
+    pub(crate) fn clear_handed_over(&self) {
+        let mut queue = lock(&self.queue);
+        let handed_over = std::mem::take(&mut queue.handed_over).0;
+        queue.pending.0 &= !handed_over | Pending::RESETS;
+        if queue.is_unused && handed_over & Pending::RESETS != 0 {
+            queue.add(UnitAttention::PowerOn);
+        }
+        self.publish(&queue);
+    }
+
+    /// Returns true if no command has got past the nexus's initial POWER ON.
+    pub(crate) fn is_unused(&self) -> bool {
+        lock(&self.queue).is_unused
+    }
+
     /// Adds the unit attentions handed over by the LU's previous owner. An inherited reset condition replaces the POWER
     /// ON that this daemon set for the new nexus, because the reset is more specific.
     pub(crate) fn inherit(&self, attentions: &[UnitAttention]) {
@@ -271,7 +310,7 @@ impl NexusAttentions {
         if attentions.iter().any(|attention| attention.is_reset()) {
             queue.pending.0 &= !Pending::RESETS;
         }
-        attentions.iter().for_each(|attention| queue.pending.add(*attention));
+        attentions.iter().for_each(|attention| queue.add(*attention));
         self.publish(&queue);
     }
 
@@ -362,6 +401,7 @@ impl NexusAttentions {
         let attention = choose(queue.pending);
         if let Some(attention) = attention {
             queue.pending.remove(attention);
+            queue.is_unused &= !attention.is_reset();
         }
         self.publish(&queue);
         attention.map(UnitAttention::check)

@@ -369,7 +369,7 @@ impl Task {
             tokio::time::timeout(FENCED_DRAIN_TIMEOUT, unit.stop(AccessState::Transitioning)).await.is_ok();
         self.stuck |= !ended;
         // Drop the in-memory RESERVE state. The LU record already stores which host holds the reservation.
-        unit.scsi.take_handover_state();
+        unit.scsi.discard_handover_state();
         match held.image {
             Some(image) if ended => close(image).await,
             Some(image) => drop(tokio::spawn(close(image))),

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use super::LogicalUnit;
+use crate::AccessState;
 use crate::reservation::{Change, Decision, HandoverState, Nexus, NexusHandle, Reservations, ReserveRequest};
 use crate::spc::ModeParameters;
 
@@ -31,7 +32,7 @@ impl LogicalUnit {
     /// Connected nexuses that lost a registration or reservation get a unit attention.
     pub fn adopt(&self, reservations: Reservations) {
         debug_assert!(reservations.is_valid());
-        self.pr_state.adopt(reservations);
+        self.pr_state.adopt(reservations, self.access() != AccessState::Serving);
     }
 
     /// Grants `nexus` the SPC-2 reservation (RESERVE (6) or (10)). Returns false if the nexus's session has ended, or
@@ -62,6 +63,12 @@ impl LogicalUnit {
     /// flight.
     pub fn take_handover_state(&self) -> HandoverState {
         HandoverState { mode: self.mode(), ..self.pr_state.take_handover_state(&self.attentions) }
+    }
+
+    /// Drops the SPC-2 reservation after a loss of the LU. Connected nexuses keep their unit attentions, since no other
+    /// daemon has got them.
+    pub fn discard_handover_state(&self) {
+        self.pr_state.discard_handover_state(&self.attentions);
     }
 
     /// Restores the state handed over by the previous owner. Call this before serving starts.

@@ -106,6 +106,10 @@ pub(crate) struct Member {
 }
 
 impl Member {
+    fn is_forwarded(&self) -> bool {
+        self.identity.session.is_some()
+    }
+
     /// The nexus whose registration decides about this member's access and aborts.
     fn registrant(&self) -> &Nexus {
         self.identity.copies_for.as_ref().unwrap_or(&self.identity.nexus)
@@ -409,10 +413,15 @@ impl PrState {
 
     /// Replaces the reservations with state written by another daemon. Connected nexuses that lost a registration or
     /// reservation get a unit attention.
-    pub(crate) fn adopt(&self, next: Reservations) {
+    pub(crate) fn adopt(&self, next: Reservations, is_takeover: bool) {
         let mut state = self.state();
         let before = std::mem::replace(&mut state.persistent, Arc::new(next));
         for member in state.members() {
+            // A forwarder also logs in for probes and for other LUs. Its host has then followed this LU at other owners,
+            // so `before` says nothing about what the host knows.
+            if is_takeover && member.is_forwarded() && member.attentions.is_unused() {
+                continue;
+            }
             let was = before.registration(&member.identity.nexus).is_some();
             let is = state.persistent.registration(&member.identity.nexus).is_some();
             if was && !is {
@@ -472,13 +481,24 @@ impl PrState {
         let mut state = self.state();
         let mut left = HandoverState { reserved: state.holder(), ..std::mem::take(&mut state.handover) };
         let told = |member: Arc<Member>| {
-            (member.identity.nexus.clone(), member.attentions.pending_for_handover(log))
+            let pending = member.attentions.pending_for_handover(log);
+            // A host's own session drops its copies when it forwards a command.
+            if member.is_forwarded() {
+                member.attentions.set_handed_over(&pending);
+            }
+            (member.identity.nexus.clone(), pending)
         };
         left.pending_unit_attentions
             .extend(state.members().map(told).filter(|(_, attentions)| !attentions.is_empty()));
         state.spc2 = None;
         state.update_access();
         left
+    }
+
+    /// Implements [`crate::LogicalUnit::discard_handover_state`].
+    pub(crate) fn discard_handover_state(&self, log: &AttentionLog) {
+        self.take_handover_state(log);
+        self.state().members().for_each(|member| member.attentions.set_handed_over(&[]));
     }
 
     /// Restores the SPC-2 reservation and pending unit attentions that the LU's previous owner handed over.
@@ -492,6 +512,7 @@ impl PrState {
         state.handover = left;
         state.absent = None;
         for member in state.members().collect::<Vec<_>>() {
+            member.attentions.clear_handed_over();
             state.restore_member(&member);
         }
         state.update_access();

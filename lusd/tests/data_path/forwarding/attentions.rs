@@ -52,6 +52,22 @@ fn request_sense_returns_the_handover_unit_attention_only_once() {
 }
 
 #[test]
+fn returning_lu_keeps_a_forwarded_hosts_unit_attention_only_if_no_other_owner_got_it() {
+    for is_handed_over in [true, false] {
+        let cluster = Cluster::start(&limits());
+        let (mut host, lu) = (cluster.gateways[1].session(), &cluster.units[0].scsi);
+        lu.raise(lusd_scsi::UnitAttention::RegistrationsPreempted, None);
+        if is_handed_over {
+            lu.take_handover_state();
+        } else {
+            lu.discard_handover_state();
+        }
+        lu.restore_handover_state(lusd_scsi::HandoverState::default());
+        assert_eq!(drain_sense_codes(&mut host).contains(&(6, 0x2a, 5)), !is_handed_over);
+    }
+}
+
+#[test]
 fn only_one_of_several_commands_after_login_gets_the_power_on_unit_attention() {
     let cluster = Cluster::start(&limits());
     let mut host = cluster.gateways[1].connect();

@@ -83,6 +83,15 @@ fn hosts_get_the_same_results_on_both_paths() {
     check_seeds("--paths", count(SCRIPTS), compare_paths);
 }
 
+/// In these scripts, an LU twice visits a daemon at which a host has an idle forwarded session.
+#[test]
+fn moves_repeat_no_unit_attention() {
+    let (resets, preemptions) = ([155, 320, 456, 526, 533, 546, 598, 687], [572, 612, 628]);
+    let check = |seed| Some(format!("qa/simulate --paths --seed {seed}: {}", compare_paths(seed, false).0?));
+    let errors: Vec<_> = resets.into_iter().chain(preemptions).filter_map(check).collect();
+    assert!(errors.is_empty(), "{}", errors.join("\n"));
+}
+
 #[test]
 fn same_seed_produces_the_same_trace() {
     assert_same_traces(run);

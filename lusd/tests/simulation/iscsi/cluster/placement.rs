@@ -183,7 +183,7 @@ impl Cluster {
         sleep(absence).await;
         for &lu in &lost {
             old.units[lu].stop(AccessState::Standby).await;
-            old.units[lu].scsi.take_handover_state();
+            old.units[lu].scsi.discard_handover_state();
         }
         old.block().set_isolated(false);
         old.is_up.set(true);
