@@ -116,6 +116,8 @@ struct State {
     changed: Option<Instant>,
     /// Until this time, a write of a former owner's copy may start at another daemon.
     former_copies_end: Option<Instant>,
+    /// True if this daemon has executed a PREEMPT AND ABORT since it became the owner.
+    has_preempted: bool,
 }
 
 impl State {
@@ -235,11 +237,13 @@ impl BarrierLog {
         let number = self.next_number(epoch);
         let time = self.advance(&mut state, number);
         add_preempted(&mut state, number, time, registrations);
+        state.has_preempted = true;
     }
 
     /// Notes that the LU has just lost its former owner, which may have left writes of its copies at other daemons.
     pub fn note_owner_change(&self) {
-        self.state.lock().former_copies_end = Some(clock::now() + PEER_RELEASE_TIMEOUT);
+        let mut state = self.state.lock();
+        (state.former_copies_end, state.has_preempted) = (Some(clock::now() + PEER_RELEASE_TIMEOUT), false);
     }
 
     /// Waits until each such write has locked its blocks or can no longer start. No barrier reaches these writes, so none
@@ -248,6 +252,14 @@ impl BarrierLog {
         let end = self.state.lock().former_copies_end;
         if let Some(end) = end.filter(|end| *end > clock::now()) {
             tokio::time::sleep_until(end.into()).await;
+        }
+    }
+
+    /// Waits until this owner's PREEMPT AND ABORT commands are complete. A host takes a missing key for a complete fence.
+    pub async fn outlast_preemptions(&self) {
+        let has_preempted = self.state.lock().has_preempted;
+        if has_preempted {
+            self.outlast_former_copies().await;
         }
     }
 

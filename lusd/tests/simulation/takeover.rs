@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use lusd_block::stale::limits::PEER_RELEASE_TIMEOUT;
 use lusd_block::waiters::Urgency;
 use tokio::time::{sleep, timeout};
 
@@ -55,6 +56,26 @@ async fn failover_serves_lus_with_waiting_io_first_then_those_with_path_checks_t
     timeout(60 * SECOND, takeover).await.expect("all LUs fail over");
     assert_eq!(order[..2], [busy, checked], "{order:?}");
     assert_eq!(world.sim.violation().map(|violation| violation.to_string()), None);
+}
+
+#[tokio::test(flavor = "local", start_paused = true)]
+async fn barriers_wait_for_the_former_owners_copies_only_on_an_lu_that_has_failed_over() {
+    let world = start(2, 4).await;
+    let survivor = world.nodes()[1].daemon().expect("a running daemon");
+    let [kept, taken] =
+        [true, false].map(|is_own| (0..4).find(|lu| survivor.serves(*lu) == is_own).expect("balanced LUs"));
+    world.inject(&world.nodes()[0], ProcessFault::Crash { restart: 600 * SECOND });
+    let takeover = async {
+        while !survivor.serves(taken) {
+            sleep(Duration::from_millis(1)).await;
+        }
+    };
+    timeout(60 * SECOND, takeover).await.expect("the LU fails over");
+    for (lu, expected) in [(kept, Duration::ZERO), (taken, PEER_RELEASE_TIMEOUT)] {
+        let begun = tokio::time::Instant::now();
+        survivor.unit(lu).expect("a published LU").barriers.outlast_former_copies().await;
+        assert!(begun.elapsed().abs_diff(expected) < SECOND / 10, "LU {lu}: {:?}", begun.elapsed());
+    }
 }
 
 #[tokio::test(flavor = "local", start_paused = true)]

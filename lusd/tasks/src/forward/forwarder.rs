@@ -570,13 +570,17 @@ impl Forwarder {
     /// Has the LU's owner reset it. Returns false if no owner does so in time. The reset may be executed twice, which is
     /// harmless.
     pub(crate) async fn forward_reset(self: Rc<Self>, unit: Arc<Unit>, lun: u64) -> bool {
-        let end = tokio::time::Instant::now() + PEER_RELEASE_TIMEOUT;
+        let mut end = tokio::time::Instant::now() + PEER_RELEASE_TIMEOUT;
+        let latest_end = end + PEER_RELEASE_TIMEOUT;
         // If this daemon has become the owner, fail the function so that the host retries it.
         while let Ok(Some(owner)) = tokio::time::timeout_at(end, self.owner_of(&unit, lun)).await {
-            let session = self.session(&owner);
+            let (session, sent) = (self.session(&owner), tokio::time::Instant::now());
             if session.send_tmf(TmfFunction::LogicalUnitReset, lun).await {
                 return true;
             }
+            // A new owner delays its response, which must not use up the time for finding its successor. The limit keeps
+            // a reset from starting after the host has given it up.
+            end = latest_end.min(end + sent.elapsed());
             // An owner that rejects a reset may have executed it, and each repetition would abort other hosts' commands.
             if !session.is_closed() && self.serves(&owner, &unit, lun).await {
                 return false;

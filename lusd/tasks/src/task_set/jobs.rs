@@ -96,14 +96,17 @@ impl Jobs {
             if request.as_ref().is_some_and(is_query) { cx.wait_max(&task.stamp) } else { cx.stall_bound() };
         let (nexus, arrival, deadline) =
             (slot.nexus.handle(), Some(task.stamp.arrival), task.stamp.timeout_start + may_wait);
-        let barrier_of =
-            request.as_ref().is_some_and(ReserveRequest::aborts_tasks).then(|| task.unit.clone());
+        let (is_barrier, unit) =
+            (request.as_ref().is_some_and(ReserveRequest::aborts_tasks), task.unit.clone());
         let request = PrRequest { request, nexus, arrival, deadline, change, answer };
         let outcome = async move {
             // If the reply channel is dropped, the result is unknown and the session must be reset.
             let Ok(reply) = answered.await else { return Outcome::Revoked };
-            if let Some(unit) = barrier_of.filter(|_| reply == Reply::Answer(Ok(()))) {
-                unit.barriers.outlast_former_copies().await;
+            match reply {
+                // A conflict waits too, because it tells a host that repeats the command that the key is gone.
+                Reply::Answer(_) if is_barrier => unit.barriers.outlast_former_copies().await,
+                Reply::Report(_) => unit.barriers.outlast_preemptions().await,
+                _ => {}
             }
             Outcome::Reserved(reply)
         };

@@ -1,15 +1,19 @@
 //! Barriers against commands that wait, at the owner and at a forwarder. The simulations cover their combinations.
 
+use std::sync::atomic::Ordering::SeqCst;
+
+use lusd_block::stale::limits::PEER_RELEASE_TIMEOUT;
 use lusd_tasks::refusal::Refusal;
 
-use super::{Cluster, drain_sense_codes, write};
+use super::{Cluster, drain_sense_codes, fail_over_after, write};
 use crate::clock;
 use crate::copy::copy;
-use crate::gateway::{OTHER_HOST, limits};
+use crate::gateway::{OTHER_HOST, limits, until};
 use crate::initiator::{Command, Initiator, op, pattern, tmf};
 use crate::management::{REJECTED, TASK_ABORTED};
 use crate::reservations::{
-    PREEMPT_AND_ABORT, REGISTER, REGISTRANTS_ONLY, RESERVE, block_reservation_task, pr_out, submit_until_r2t,
+    PREEMPT_AND_ABORT, REGISTER, REGISTRANTS_ONLY, RESERVE, block_reservation_task, conflicts, keys, pr_out,
+    submit_until_r2t,
 };
 
 const WRITES: u32 = 4;
@@ -193,6 +197,45 @@ fn reset_that_releases_a_reserve_needs_the_record() {
     let resume = block_reservation_task(&cluster.gateways[0]);
     assert_eq!(clock::coarsely(|| host.tmf(tmf::LOGICAL_UNIT_RESET, 0)), REJECTED);
     resume.send(()).unwrap();
+}
+
+#[test]
+fn reset_that_a_new_owner_delays_completes_after_a_second_failover() {
+    let cluster = Cluster::start(&limits());
+    let mut host = cluster.gateways[1].session();
+    cluster.units[0].barriers.note_owner_change();
+    let reset = host.submit_tmf(tmf::LOGICAL_UNIT_RESET, 0, u32::MAX);
+    clock::coarsely(|| clock::pass(PEER_RELEASE_TIMEOUT * 3 / 4));
+    cluster.network.down[0].store(true, SeqCst);
+    fail_over_after(&cluster, || clock::coarsely(|| clock::pass(PEER_RELEASE_TIMEOUT / 2)));
+    assert_eq!(host.tmf_answer(reset), 0);
+    assert!(cluster.units[2].barriers.report().last_reset > 0);
+}
+
+#[test]
+fn other_path_sees_that_a_preempted_key_is_gone_only_when_the_barrier_is_complete() {
+    for repeats in [false, true] {
+        let cluster = Cluster::start(&limits());
+        let mut victim = cluster.gateways[0].session();
+        let [mut first, mut second] = PATHS.map(|path| cluster.gateways[path].session_of(OTHER_HOST, ""));
+        for (host, key) in [(&mut victim, 1), (&mut first, 2), (&mut second, 2)] {
+            host.run(&pr_out(REGISTER, 0, 0, key)).good();
+        }
+        let (moved, preempt) =
+            (clock::now(), pr_out(PREEMPT_AND_ABORT, REGISTRANTS_ONLY, 2, 1).all_immediate());
+        cluster.units[0].barriers.note_owner_change();
+        assert_eq!(keys(&mut second).1.len(), 3);
+        assert!(clock::since(moved) < PEER_RELEASE_TIMEOUT / 4, "a move alone delays no report");
+        let tag = first.submit(&preempt);
+        until("the key is removed", || cluster.units[0].scsi.reservations().registrations.len() == 2);
+        if repeats {
+            assert!(conflicts(&clock::coarsely(|| second.run(&preempt))));
+        } else {
+            assert_eq!(clock::coarsely(|| keys(&mut second)).1, [2, 2]);
+        }
+        assert!(clock::since(moved) >= PEER_RELEASE_TIMEOUT, "repeats: {repeats}");
+        first.answer(tag).good();
+    }
 }
 
 #[test]
