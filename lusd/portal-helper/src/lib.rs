@@ -10,8 +10,8 @@
 //! * It adds an address only right after a probe, and only to an Ethernet interface that already has another address
 //!   in the same subnet.
 //! * It never changes or removes an address that it did not add, and sends packets only from addresses that it added.
-//! * It removes an address when `lusd` exits or fails to renew it for [`protocol::LEASE`]. The kernel removes it a
-//!   little later even if the helper is killed.
+//! * It removes an address when `lusd` exits or fails to renew it for [`protocol::LEASE`]. The kernel removes it
+//!   after that time even if the helper is killed.
 #![forbid(unsafe_code)]
 
 mod addresses;

@@ -15,8 +15,12 @@ use netlink_sys::protocols::NETLINK_ROUTE;
 use netlink_sys::{Socket, SocketAddr};
 use nix::libc::{RT_TABLE_LOCAL, RTM_DELADDR, RTMGRP_IPV4_IFADDR};
 
-/// The lifetime of an address in the kernel, in seconds. It matters only if the helper is killed or stopped.
-const LIFETIME_S: u32 = 3;
+use crate::protocol::LEASE;
+
+/// The lifetime of an address in the kernel, in seconds. It matters only if the helper is stopped or killed, as with its
+/// container. This node then refuses the hosts until the lifetime ends. libiscsi retries after 1, 3 and 6 s, so one more
+/// second would double its pause.
+const LIFETIME_S: u32 = LEASE.as_secs() as u32;
 /// Maximum number of notifications that are read at a time.
 const EVENTS_MAX: usize = 256;
 /// Buffer size for one notification about an address, which has about 100 bytes.
