@@ -1,9 +1,20 @@
-//! The commands that a daemon has seen on a scratch disk of `lus host test`.
+//! The messages between `lus host test` and the daemons.
+
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 /// Begins the image name of a scratch disk. Daemons record the commands for every LU that has such a name.
 pub const IMAGE_PREFIX: &str = "lus-host-test-";
+/// The number of random hexadecimal digits that follow [`IMAGE_PREFIX`].
+pub const IMAGE_DIGITS: usize = 12;
+/// A silence ends this long after the last request for it, as when `lus` has died.
+pub const SILENCE_LEASE: Duration = Duration::from_secs(10);
+/// No request extends a silence beyond this length.
+pub const SILENCE_MAX: Duration = Duration::from_secs(660);
+/// A silent connection at a floating portal is reset after this long, as the portal's next holder would do. The time
+/// exceeds the 5 s for which a host must wait.
+pub const FLOATING_SILENCE: Duration = Duration::from_secs(6);
 
 /// Returns true if the LU called `name` is a scratch disk.
 pub fn is_scratch_name(name: &str) -> bool {
@@ -35,6 +46,47 @@ pub struct Observations {
     pub omitted: u64,
     /// The first and last time of the latest periods in which reads or writes kept succeeding, oldest first.
     pub busy_ms: Vec<(u64, u64)>,
+    /// Whether the daemon knows [`SilenceRequest`]. Version 0.7 ignores it.
+    #[serde(default)]
+    pub can_silence: bool,
+    /// The answer to a [`SilenceRequest`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub silence: Option<SilenceReport>,
+}
+
+/// Asks one daemon instance to stop answering a host, and all daemons to watch for that host's next write. A repeated
+/// request renews the [lease](SILENCE_LEASE). Each scratch disk has at most one silence.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SilenceRequest {
+    /// The target's name. The host's sessions with other targets continue.
+    pub target: String,
+    /// The host's name.
+    pub host: String,
+    /// The ID of the daemon that must be silent.
+    pub daemon: String,
+    /// The epoch at which its instance started.
+    pub up_from: u64,
+    /// End the silence now.
+    pub ends: bool,
+}
+
+/// One daemon's observations during a silence. Times are milliseconds since the daemon got the first request.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SilenceReport {
+    /// False once the silence has ended.
+    pub is_active: bool,
+    /// The time of this report.
+    pub elapsed_ms: u64,
+    /// The number of connections that were silenced at the beginning.
+    pub connections: usize,
+    /// The number of later logins that were left unanswered.
+    pub logins: u32,
+    /// When the host first closed a silent connection.
+    pub closed_ms: Option<u64>,
+    /// When the host's first write to the scratch disk succeeded on a connection that is not silent.
+    pub first_write_ms: Option<u64>,
+    /// Whether the host has logged in at a floating portal without reinstating a silenced session.
+    pub has_new_nexus: bool,
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::host_test::Observations;
+use crate::host_test::{Observations, SilenceRequest};
 use crate::model::key::InstanceKey;
 use crate::secrets::{KeyId, KeyState};
 
@@ -65,6 +65,9 @@ pub enum Request {
     ScratchDisk {
         /// The LU's ID.
         lu: String,
+        /// Set during the failover step.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        silence: Option<SilenceRequest>,
     },
 }
 

@@ -30,7 +30,7 @@ use lusd_iscsi::{AsyncEvent, CloseReason, Event as ProtocolEvent, LoginStatus, L
 use lusd_scsi::InitiatorPort;
 use lusd_tasks::forward::ForwardingPeer;
 use lusd_tasks::login_tracker::TrackedLogin;
-use lusd_tasks::registry::{ConnectionHandle, Nexus, PortEpoch, Stop};
+use lusd_tasks::registry::{ConnectionHandle, Nexus, PortEpoch, Silenced, Stop};
 use lusd_tasks::session::Session;
 use lusd_tasks::task_set::{ConnectionInfo, Event, Flow, TaskContext, Tasks, reject_bidirectional};
 use lusd_tcp::round;
@@ -360,7 +360,7 @@ impl Connection {
             Stop::Close => return Err(End::CloseRequested),
             Stop::Evict => return Err(End::Evicted),
             Stop::Reset => {
-                return Err(End::Reset(RESET_REQUESTED));
+                return Err(self.requested_reset());
             }
         }
         if let Some(tasks) = &mut self.tasks {
@@ -369,6 +369,11 @@ impl Connection {
             tasks.handle(Event::Woken, &mut task_context!(self, now))?;
         }
         Ok(())
+    }
+
+    #[cold]
+    fn requested_reset(&self) -> End {
+        End::Reset(if self.handle.silenced().is_some() { Silenced::REASON } else { RESET_REQUESTED })
     }
 
     /// Sends a logout request, at most once, and only after the login has completed.
@@ -451,7 +456,7 @@ impl Connection {
                     }
                     // The connection may have been superseded during the waits above.
                     if self.handle.stop() == Stop::Reset {
-                        return Err(End::Reset(RESET_REQUESTED));
+                        return Err(self.requested_reset());
                     }
                     let sessions = &self.service.tasks.sessions;
                     if self

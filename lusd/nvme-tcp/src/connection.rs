@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use lusd_block::shard::{Incoming, Shard};
 use lusd_common::clock;
 use lusd_nvme::{Connect, Event as ProtocolEvent, Queue, Request, Status};
-use lusd_tasks::registry::{ConnectionHandle, Stop};
+use lusd_tasks::registry::{ConnectionHandle, Silenced, Stop};
 use lusd_tasks::task_set::{Event, Flow};
 use lusd_tcp::round;
 use lusd_tcp::stream::Stream;
@@ -215,6 +215,7 @@ impl Connection {
             Stop::LoggedOut => return Err(End::WithController),
             Stop::Close => return Err(End::CloseRequested),
             Stop::Evict => return Err(End::Evicted),
+            Stop::Reset if self.handle.silenced().is_some() => return Err(End::Reset(Silenced::REASON)),
             Stop::Reset => return Err(End::Reset("the daemon cannot serve I/O, or the session was killed")),
         }
         if self.proto.next_timeout().is_some_and(|timeout| timeout <= now) {

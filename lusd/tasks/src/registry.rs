@@ -11,6 +11,7 @@ mod keys;
 mod non_optimized;
 mod pending_logins;
 mod port_epochs;
+mod silence;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::{IpAddr, SocketAddr};
@@ -30,6 +31,8 @@ pub use self::keys::{HostConnection, KeysInUse};
 use self::non_optimized::NonOptimizedPathStats;
 use self::pending_logins::Logins;
 pub use self::port_epochs::{Closing, PortEpoch, PortEpochs, Superseded};
+use self::silence::Silence;
+pub use self::silence::Silenced;
 
 /// Identifies an I_T nexus at this daemon: the initiator port (name and ISID) and the target name. The portal group tag
 /// is this daemon's unless `via` or `floating` is set.
@@ -107,6 +110,8 @@ pub struct Sessions {
     logins: Mutex<Logins>,
     duplicate_names: Mutex<DuplicateNameDetector>,
     non_optimized: Mutex<NonOptimizedPathStats>,
+    /// Oldest first. Locked before `nexuses`.
+    silences: Mutex<Vec<Arc<Silence>>>,
     /// `None` until the secrets are first loaded.
     secrets: Mutex<Option<Arc<lus_map::Secrets>>>,
 }
@@ -259,6 +264,8 @@ impl Sessions {
             .map(|(_, handle)| handle)
             .collect();
         entry.members.push((connection.connection_id, handle.clone()));
+        drop(nexuses);
+        self.silence_login(nexus, handle);
         before.iter().for_each(|holder| holder.request_stop(Stop::Reset));
         Some(before)
     }
@@ -276,8 +283,10 @@ impl Sessions {
             shard: connection.shard,
             members: vec![(connection.connection_id, handle.clone())],
         };
-        let (initiator, is_forwarded) = (nexus.initiator.clone(), nexus.via.is_some());
-        let older = lock(&self.nexuses).insert(nexus, entry).map(|older| older.members).unwrap_or_default();
+        let older =
+            lock(&self.nexuses).insert(nexus.clone(), entry).map(|older| older.members).unwrap_or_default();
+        self.silence_login(&nexus, handle);
+        let (initiator, is_forwarded) = (nexus.initiator, nexus.via.is_some());
         self.changed.notify_one();
         let older: Vec<_> = older.into_iter().map(|(_, holder)| holder).collect();
         if let (Some(older), false) = (older.first(), is_forwarded) {
@@ -355,6 +364,7 @@ impl Sessions {
     /// Asks all current and future connections to close gracefully.
     pub fn close_all(&self) {
         self.stopping.store(true, SeqCst);
+        self.end_silences();
         for handle in lock(&self.connections).values() {
             handle.request_stop(Stop::Close);
         }
@@ -378,6 +388,7 @@ impl Sessions {
 
     /// Resets all current connections immediately. New connections are not affected.
     pub fn reset_all(&self) {
+        self.end_silences();
         for handle in lock(&self.connections).values() {
             handle.request_stop(Stop::Reset);
         }

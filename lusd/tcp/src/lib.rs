@@ -6,6 +6,7 @@ pub mod listener;
 pub mod login_failures;
 pub mod round;
 pub mod send_limit;
+pub mod silence;
 pub mod stream;
 pub mod tcp_info;
 pub mod tls;

@@ -90,6 +90,7 @@ impl ScratchDisks {
             commands: disk.commands.iter().map(|(kind, count)| (*kind, *count)).collect(),
             omitted: disk.omitted,
             busy_ms: disk.busy_ms.iter().copied().collect(),
+            ..Observations::default()
         }
     }
 }

@@ -2,6 +2,7 @@
 //! probing a pool.
 
 mod connections;
+mod scratch_disk;
 
 use crate::owner::snapshots::PendingOutcomes;
 use lusd_ceph::PoolSemaphores;
@@ -76,9 +77,8 @@ impl Work {
                 Self::Snapshot(shared.snapshots.submit(&request), timeout)
             }
             Request::Connections(request) => Self::Connections(shared.sessions.clone(), request),
-            Request::ScratchDisk { lu } => {
-                let disks = &shared.service.stats.scratch_disks;
-                Self::ScratchDisk(lu.parse().ok().map(|lu| disks.observations(lu, lusd_common::clock::now())))
+            Request::ScratchDisk { lu, silence } => {
+                Self::ScratchDisk(lu.parse().ok().map(|lu| scratch_disk::answer(shared, lu, silence)))
             }
             Request::ProbePools { pools } => {
                 Self::ProbePools(shared.clients.current(), shared.missing_caps.clone(), pools)

@@ -137,7 +137,9 @@ impl Connection {
             self.close_gracefully().await;
         }
         self.kept = None;
-        if matches!(end, End::Reset(_)) && self.is_floating() && self.via.is_none() {
+        if let (End::Reset(_), Some(silenced)) = (end, self.handle.silenced()) {
+            lusd_tcp::silence::hold(self.stream, silenced);
+        } else if matches!(end, End::Reset(_)) && self.is_floating() && self.via.is_none() {
             let socket = self.stream;
             tokio::task::spawn_local(async move {
                 tokio::time::sleep(FLOATING_RESET_DELAY).await;

@@ -95,14 +95,16 @@ impl Connection {
         }
         let Self { service, mut stream, mut proto, handle, role, .. } = self;
         let tls = stream.replace_tls(None);
-        match (end, stream.into_std()) {
-            (End::MoveToShard(shard, connect), Ok(stream)) => {
-                // The other shard counts the pending login again.
-                service.tasks.sessions.end_login(&handle);
-                let moved = Accepted { service: service.clone(), stream, moved: Some((proto, connect)), tls };
-                service.tasks.block.send_to_shard(shard, Box::new(moved));
-            }
-            _ => proto.close(),
+        if let (End::Reset(_), Some(silenced)) = (&end, handle.silenced()) {
+            lusd_tcp::silence::hold(stream, silenced);
+            proto.close();
+        } else if let (End::MoveToShard(shard, connect), Ok(stream)) = (end, stream.into_std()) {
+            // The other shard counts the pending login again.
+            service.tasks.sessions.end_login(&handle);
+            let moved = Accepted { service: service.clone(), stream, moved: Some((proto, connect)), tls };
+            service.tasks.block.send_to_shard(shard, Box::new(moved));
+        } else {
+            proto.close();
         }
         drop(role);
         service.tasks.sessions.socket_closed();

@@ -1,9 +1,9 @@
 //! The handle through which other tasks wake or close a connection.
 
 use std::net::IpAddr;
-use std::sync::Arc;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use lus_map::secrets::ProvenKeys;
@@ -11,6 +11,8 @@ use lusd_common::observed::Observed;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::timeout;
+
+use super::silence::Silenced;
 
 /// How long [`end_connections`] waits for a clean close, and then for the reset.
 const END_TIMEOUTS: [(Stop, Duration); 2] =
@@ -52,6 +54,7 @@ pub struct ConnectionHandle {
     /// Wakes the connection's task.
     pub notify: Arc<Notify>,
     pub(super) gone: Observed<bool>,
+    pub(super) silenced: OnceLock<Silenced>,
 }
 
 impl ConnectionHandle {
@@ -67,6 +70,7 @@ impl ConnectionHandle {
             keys: Mutex::default(),
             notify,
             gone,
+            silenced: OnceLock::new(),
         })
     }
 
@@ -95,6 +99,11 @@ impl ConnectionHandle {
             4 => Stop::Evict,
             _ => Stop::Reset,
         }
+    }
+
+    /// Returns `Some` if the host must not notice that the connection is reset.
+    pub fn silenced(&self) -> Option<Silenced> {
+        self.silenced.get().cloned()
     }
 
     /// Asks the connection to close. A more urgent earlier request takes precedence.

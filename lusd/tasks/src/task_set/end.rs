@@ -68,7 +68,7 @@ impl Tasks {
             End::Good(data_in) if !self.nexus.takes_reports() || !opcode::is_request_sense(&task.cdb) => {
                 let (status, transfer_length) = (Status::Good as u8, task.transfer_length());
                 if self.luns.has_scratch_disk {
-                    record_if_scratch(task, Some(status), &[], cx);
+                    self.record_if_scratch(task, Some(status), &[], cx);
                 }
                 cx.proto.respond(task.tag, Response { status, sense: &[], data_in, transfer_length });
             }
@@ -131,11 +131,11 @@ impl Tasks {
             }
             End::Cleared | End::Silent => {
                 let status = matches!(end, End::Cleared).then_some(Status::TaskAborted as u8);
-                observed.inspect(|task| record_if_scratch(task, status, &[], cx));
+                observed.inspect(|task| self.record_if_scratch(task, status, &[], cx));
                 return cx.proto.abandon(tag);
             }
             End::Relayed(answer) => {
-                observed.inspect(|task| record_if_scratch(task, Some(answer.status), &answer.sense, cx));
+                observed.inspect(|task| self.record_if_scratch(task, Some(answer.status), &answer.sense, cx));
                 return relay(task.expect("a forwarded command has an LU"), *answer, cx.proto);
             }
             End::NotHere => (NOT_HERE, None),
@@ -156,17 +156,29 @@ impl Tasks {
         {
             wire::append_report(&mut sense, task.unit.barriers.report());
         }
-        observed.inspect(|task| record_if_scratch(task, Some(status), &sense, cx));
+        observed.inspect(|task| self.record_if_scratch(task, Some(status), &sense, cx));
         cx.proto.respond(tag, Response { status, sense: &sense, ..response });
     }
-}
 
-/// Records the end of a command for `lus host test`.
-#[cold]
-#[inline(never)]
-fn record_if_scratch<T>(task: &Task, status: Option<u8>, sense: &[u8], cx: &TaskContext<'_, T>) {
-    if is_scratch_name(&task.unit.name) {
+    /// Records the end of a command for `lus host test`.
+    #[cold]
+    #[inline(never)]
+    fn record_if_scratch<T>(&self, task: &Task, status: Option<u8>, sense: &[u8], cx: &TaskContext<'_, T>) {
+        if !is_scratch_name(&task.unit.name) {
+            return;
+        }
         cx.service.block.stats.scratch_disks.record(task.unit.id, &task.cdb, status, sense, cx.now);
+        if status == Some(Status::Good as u8)
+            && opcode::is_read_or_write(&task.cdb)
+            && lusd_scsi::writes_medium(&task.cdb)
+            && let Some(membership) = self.nexus.membership()
+        {
+            cx.service.sessions.note_scratch_write(
+                task.unit.id,
+                &self.nexus.initiator().name,
+                membership.handle(),
+            );
+        }
     }
 }
 

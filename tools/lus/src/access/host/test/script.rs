@@ -106,7 +106,7 @@ pub(super) async fn check_preconditions(session: &Session, Subject { target, hos
 }
 
 fn request(lu: LuId) -> Request {
-    Request::ScratchDisk { lu: lu.to_string() }
+    Request::ScratchDisk { lu: lu.to_string(), silence: None }
 }
 
 /// Returns the lines of standard input. The thread blocks in a read that cannot be cancelled, until the process exits.
