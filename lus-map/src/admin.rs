@@ -6,4 +6,5 @@ pub mod caps;
 pub mod host_test;
 pub mod ok_to_stop;
 pub mod request;
+mod scratch_disk;
 pub mod upgrade;

@@ -138,9 +138,10 @@ impl BackupArgs {
         reject_dash(&self.file, TWO_FILES)?;
         container::require_persistent(&self.file)?;
         let (map, secrets) = secrets::read_with_map(session).await?;
+        let map = map.without_scratch_disks();
         let backup = match &secrets {
-            Some(secrets) => Backup::with_subjects((*map).clone(), secrets),
-            None => Backup::new((*map).clone(), 0),
+            Some(secrets) => Backup::with_subjects(map.clone(), secrets),
+            None => Backup::new(map.clone(), 0),
         };
         let backup = backup.with_mirror_ids(mirror_ids::collect(session, &map).await?);
         let remembered = session.remembered().await.inspect_err(|failure| {

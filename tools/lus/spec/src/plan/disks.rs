@@ -366,8 +366,14 @@ impl Planner<'_> {
     }
 
     /// Plans the removal of the disks that the spec does not list. A disk in the trash stays, so that it can be restored.
+    /// A scratch disk stays until `lus host test` removes it with its image.
     pub(super) fn remove_disks(&mut self) {
-        let is_gone = |lu: &&Lu| self.prune && lu.trashed.is_none() && !self.disks.kept.contains(&lu.id);
+        let is_gone = |lu: &&Lu| {
+            self.prune
+                && lu.trashed.is_none()
+                && !self.disks.kept.contains(&lu.id)
+                && !self.map.is_scratch_disk(lu)
+        };
         let mut gone: Vec<LuName> = self.map.lus().filter(is_gone).map(Lu::name).collect();
         gone.sort();
         for name in gone {

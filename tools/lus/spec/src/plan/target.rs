@@ -162,6 +162,20 @@ impl Planner<'_> {
         let (iqn, prune) = (&target.name, self.prune);
         let listed: HashSet<&Iqn> = target.hosts.iter().map(|host| &host.name).collect();
         let is_gone = |to: &Audience| matches!(to, Audience::Host(host) if prune && !listed.contains(host));
+        let (map, disks) = (self.map, self.disks);
+        // A running `lus host test` keeps its LUN, unless the spec removes its hosts or needs its number.
+        let is_under_test = |to: &Audience, disk: &LuName, lun: Lun| {
+            let stays = || match to {
+                Audience::All => false,
+                Audience::Host(host) => listed.contains(host),
+                Audience::Group(name) => target.groups.iter().any(|group| group.name == *name),
+            };
+            let sharers = if iqn.is_nqn() { &Audience::All } else { to };
+            disks.current(disk).is_some_and(|lu| map.is_scratch_disk(lu))
+                && stays()
+                && !disks.lists(disk)
+                && !new.views.fate(sharers, &new.members, lun, disk).1
+        };
         // A step joins the switch if a host keeps one of its LUNs. If one of its numbers goes to another disk, it must be
         // committed earlier instead, so that the quarantine can learn who saw the number.
         let mut place = |step: Step, to: &Audience, luns: Vec<(&LuName, &Slot)>| {
@@ -193,7 +207,7 @@ impl Planner<'_> {
                 let difference =
                     match new.luns.get(to).and_then(|it| it.get(disk)).filter(|it| it.lun == slot.lun) {
                         Some(wanted) if wanted.read_only != slot.read_only => None,
-                        None if prune => {
+                        None if prune && !is_under_test(to, disk, slot.lun) => {
                             Some(lun_difference(Action::Remove, iqn, to, slot.lun, disk.to_string()))
                         }
                         _ => continue,
