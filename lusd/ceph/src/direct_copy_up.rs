@@ -70,6 +70,9 @@ impl CloneObjects {
         else {
             return Ok(true);
         };
+        if !self.image.still_has_parent().await? {
+            return Ok(true);
+        }
         if self.header.features.contains(Features::OBJECT_MAP)
             && !self.image.header_pool()?.list_in_all_maps(self.image.id(), number).await?
             && missing_map == MissingMap::Defer

@@ -76,12 +76,18 @@ impl Image {
             let numbers = listed(&states, at * STATES_PER_BYTE).filter(reads_parent).collect();
             for number in missing(data, &header, numbers).await? {
                 let content = self.read_object(&header, number, overlap).await?;
-                if content.iter().any(|byte| *byte != 0) {
+                if content.iter().any(|byte| *byte != 0) && self.still_has_parent().await? {
                     copy_up(data, object_name(&header, number), content).await?;
                 }
             }
         }
         Ok(())
+    }
+
+    /// Asks the header, because a read-only handle keeps reading the parent after another client's flatten has ended. A
+    /// copy-up would then undo a host's trim, or store data that the parent got after its snapshot was removed.
+    pub(crate) async fn still_has_parent(&self) -> Result<bool> {
+        Ok(self.header_pool()?.image_header(self.id(), &[]).await?.head_parent().is_some())
     }
 
     /// Reads the image data that maps to object `number`, up to image offset `end`.
