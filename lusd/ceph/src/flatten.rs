@@ -52,6 +52,18 @@ async fn copy_up(data: &Pool, name: String, content: Vec<u8>) -> Result<()> {
     data.write(&name, WriteOp::new().exec(c"rbd", c"copyup", content)).await.map(drop)
 }
 
+impl Pool {
+    /// Whether an image is a clone without snapshots. Its flatten skips [`Image::copy_up_all`], so it must get no
+    /// snapshot until the flatten has ended.
+    ///
+    /// # Errors
+    /// Any RADOS error.
+    pub async fn is_clone_without_snapshots(&self, image_id: &str) -> Result<bool> {
+        Ok(self.snapshot_entries(image_id).await?.is_empty()
+            && self.image_header(image_id, &[]).await?.head_parent().is_some())
+    }
+}
+
 impl Image {
     /// Copies up the objects that the object map lists but that do not exist. `pool` holds the image's header and
     /// `data` its data objects.

@@ -3,10 +3,14 @@
 //! Invariant: when the command succeeds, no daemon serves a descendant of the LU that still reads from the LU's former
 //! parent.
 
+use std::time::Duration;
+
 use lus_map::advice::printable;
+use lus_map::operation::Operation;
 use lus_map::request::Request;
-use lus_map::{LuId, LuName};
+use lus_map::{Lu, LuId, LuName, command};
 use lusd_ceph::{Chain, Counted, Errno, Features, Image, ImageHeader, MirrorState, OpenMode, Pool};
+use tokio::time::{Instant, sleep};
 
 use super::disk::Disk;
 use super::family;
@@ -23,6 +27,9 @@ use crate::cluster::{daemons, image};
 /// Maximum number of times that one RADOS client starts librbd's flatten. The flatten is restarted when the LU moves to
 /// another daemon.
 const PASSES_MAX: u32 = 20;
+/// How long a flatten waits for a snapshot that began before it. The record of an interrupted snapshot can stay for ever.
+const SNAPSHOT_WAIT: Duration = Duration::from_secs(15);
+const SNAPSHOT_POLL: Duration = Duration::from_millis(250);
 
 /// Flattens an LU's image.
 ///
@@ -66,6 +73,7 @@ pub(super) async fn flatten(session: &Session, name: &LuName) -> Result<Reply> {
         true => disk.pool.mark_for_resync(&disk.image_id, "a flatten").await?,
         false => disk.mark_for_resync("a flatten").await?,
     }
+    await_first_snapshot(session, &disk).await?;
     let flattened = copy_from_parent(&disk, &data_pool).await?;
     let header = disk.pool.image_header(&disk.image_id, &[FLATTENING]).await?;
     // Another command's flatten may have finished first.
@@ -87,6 +95,41 @@ pub(super) async fn flatten(session: &Session, name: &LuName) -> Result<Reply> {
         reply = reply.note(format!("its copy at the other site may lack the parent's data; {advice}"));
     }
     Ok(reply)
+}
+
+fn is_running(lu: &Lu, operation: Operation) -> bool {
+    lu.operations.iter().any(|running| running.kind() == Some(operation))
+}
+
+/// Refuses a clone's first snapshot during its flatten, which has skipped the stage that protects clones with snapshots.
+/// The owner does the same for schedules and groups.
+///
+/// # Errors
+/// EBUSY.
+pub(super) async fn check_allows_snapshot(disk: &Disk) -> Result<()> {
+    if is_running(&disk.lu, Operation::Flatten)
+        && disk.pool.is_clone_without_snapshots(&disk.image_id).await?
+    {
+        let (name, finish) = (&disk.spec, command!("lus lu flatten {}", disk.spec));
+        let why = format!(
+            "logical unit {name} is being flattened, and cannot get its first snapshot meanwhile; wait, or finish it: {finish}"
+        );
+        return Err(Failure::new(Errno::EBUSY, why));
+    }
+    Ok(())
+}
+
+/// Waits for a first snapshot that was allowed before the flatten was recorded.
+async fn await_first_snapshot(session: &Session, disk: &Disk) -> Result<()> {
+    let (id, deadline) = (&disk.lu.id, Instant::now() + SNAPSHOT_WAIT);
+    while Instant::now() < deadline
+        && disk.pool.is_clone_without_snapshots(&disk.image_id).await?
+        && (session.map().await?.lu(id).is_some_and(|lu| is_running(lu, Operation::Snapshot))
+            || session.store().snapshots().pending().await?.iter().any(|set| set.members.contains(id)))
+    {
+        sleep(SNAPSHOT_POLL).await;
+    }
+    Ok(())
 }
 
 /// Runs librbd's flatten and returns its result.

@@ -93,6 +93,7 @@ impl Owner {
             &unit,
             Box::new(image.clone()),
             Box::new(|_| true),
+            Box::new(|_| false),
         );
         (Self { queues, unit, image }, worker)
     }
