@@ -3,17 +3,21 @@
 //! Such a copy can lose data (see `mirror_guard`), and LUS cannot delay it. So each removal leaves a record in the image's
 //! header. The owner watches the peers until the snapshot is trimmed, and marks the image for a resync if one makes a full
 //! copy. The records are not image metadata, which clones and copies would inherit.
+//!
+//! A record lists the copies that existed at the removal. So the header itself shows a later first copy, even to an owner
+//! that opens the image after the trim. Only the peer's status shows a resync.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::directory::MIRRORING;
 use crate::mirror_guard::{follows_kept_snapshot, sync_point};
-use crate::{Error, Image, Pool, ReadOp, Result, SnapshotEntry, WriteOp};
+use crate::{Error, Image, ImageUpdates, Pool, ReadOp, Result, SnapshotEntry, WriteOp};
 
-/// Begins the omap key of a record. The snapshot's ID follows.
+/// Begins the omap key of a record. The snapshot's ID follows. The value comes from [`copies`].
 const RECORD_PREFIX: &str = "lus_untrimmed_";
 /// The omap key that `rbd_mirroring` has while the pool's mirroring is enabled.
 const MODE_KEY: &str = "mirror_mode";
@@ -27,6 +31,29 @@ fn record_key(id: u64) -> String {
     format!("{RECORD_PREFIX}{id}")
 }
 
+/// Names each copy of snapshot-based mirroring with a word, `GLOBAL_ID/PEER`. Enabling mirroring draws a new global ID.
+fn copies(entries: &[SnapshotEntry]) -> String {
+    let mut words = BTreeSet::new();
+    for entry in entries {
+        // A mirror snapshot's name ends with `.GLOBAL_ID.UUID`.
+        let global_id = entry.name.rsplit('.').nth(1).unwrap_or("");
+        words.extend(entry.mirror_peers.iter().map(|peer| format!("{global_id}/{peer} ")));
+    }
+    String::from_iter(words)
+}
+
+/// Whether a record lacks one of the `current` copies.
+fn has_new_copy(record: &[u8], current: &str) -> bool {
+    let known = String::from_utf8_lossy(record);
+    current.split_whitespace().any(|copy| !known.contains(copy))
+}
+
+/// The ID of the mirror snapshot at which a peer's full copy would end. With several peers, it may be too high.
+fn end_of_full_copy(entries: &[SnapshotEntry]) -> Option<u64> {
+    let oldest_of = |peer: &String| entries.iter().find(|it| it.mirror_peers.contains(peer)).map(|it| it.id);
+    entries.iter().flat_map(|it| &it.mirror_peers).filter_map(oldest_of).max()
+}
+
 impl Pool {
     /// Records that the snapshot `id` is about to be removed, if that could harm a full copy.
     pub(crate) async fn record_removal(&self, image_id: &str, id: u64) -> Result<()> {
@@ -34,8 +61,12 @@ impl Pool {
             Err(error) if error.is_not_found() => false,
             reply => reply?.omap.contains_key(MODE_KEY),
         };
-        if may_be_mirrored && follows_kept_snapshot(&self.snapshot_entries(image_id).await?, &[id]) {
-            let op = WriteOp::new().assert_exists().omap_set([(record_key(id), String::new())]);
+        if !may_be_mirrored {
+            return Ok(());
+        }
+        let entries = self.snapshot_entries(image_id).await?;
+        if follows_kept_snapshot(&entries, &[id]) {
+            let op = WriteOp::new().assert_exists().omap_set([(record_key(id), copies(&entries))]);
             self.write(&Image::header_object_of(image_id), op).await?;
         }
         Ok(())
@@ -72,7 +103,7 @@ impl Image {
     pub async fn watch_full_copies(&self, pool: &Pool) {
         let mut updates = self.watch_update();
         loop {
-            if let Err(error) = self.watch_until_trimmed(pool).await {
+            if let Err(error) = self.watch_until_trimmed(pool, &mut updates).await {
                 tracing::debug!("cannot check for untrimmed snapshots, retrying: {error}");
                 sleep(TRIM_POLL).await;
             } else if updates.next().await.is_none() {
@@ -81,50 +112,59 @@ impl Image {
         }
     }
 
-    async fn watch_until_trimmed(&self, pool: &Pool) -> Result<()> {
+    async fn watch_until_trimmed(&self, pool: &Pool, updates: &mut ImageUpdates) -> Result<()> {
         let (header, mut next_query) = (self.header_object(), Instant::now() + TRIM_POLL);
+        let mut was_watched = false;
         loop {
             let records = pool.snapshot(&header, RECORD_PREFIX).await?.omap;
             if records.is_empty() {
                 return Ok(());
             }
             let entries = pool.snapshot_entries(self.id()).await?;
-            let ids = records.keys().filter_map(|key| key.strip_prefix(RECORD_PREFIX)?.parse::<u64>().ok());
+            let mut removed = BTreeMap::from_iter(records.into_iter().filter_map(|(key, record)| {
+                Some((key.strip_prefix(RECORD_PREFIX)?.parse::<u64>().ok()?, record))
+            }));
             // A removal that is still running ends with a header update. The snapshot is in the queue by then.
-            let removed = Vec::from_iter(ids.filter(|id| entries.iter().all(|it| it.id != *id)));
+            removed.retain(|id, _| entries.iter().all(|it| it.id != *id));
             if removed.is_empty() {
                 return Ok(());
             }
-            let end = self.end_of_full_copy(&entries).await?;
+            let (end, is_copying) = match end_of_full_copy(&entries) {
+                Some(end) => (end, self.is_in_full_copy().await?),
+                None => (sync_point(&entries).unwrap_or(0), true),
+            };
+            let current = copies(&entries);
+            let is_new = |id: &u64| has_new_copy(&removed[id], &current);
             let is_copied =
-                |id: &u64| end.is_some_and(|end| *id < end) && follows_kept_snapshot(&entries, &[*id]);
-            if removed.iter().any(is_copied) || Instant::now() >= next_query {
+                |id: &u64| (is_copying || is_new(id)) && *id < end && follows_kept_snapshot(&entries, &[*id]);
+            let mut pause = PEER_POLL;
+            if removed.keys().any(is_copied) || Instant::now() >= next_query {
                 let queue = pool.trim_queue(self.id()).await?;
                 next_query = Instant::now() + TRIM_POLL;
                 let (untrimmed, trimmed): (Vec<u64>, Vec<u64>) =
-                    removed.into_iter().partition(|id| queue.iter().any(|range| range.contains(id)));
-                if let Some(end) = end.filter(|_| untrimmed.iter().any(is_copied)) {
+                    removed.keys().copied().partition(|id| queue.iter().any(|range| range.contains(id)));
+                // Without an owner, nobody has seen whether the trim or the copy came first.
+                if untrimmed.iter().any(is_copied) || (!was_watched && trimmed.iter().any(is_copied)) {
                     // The ID tells a resync that went wrong from the copy that it was to repair.
                     pool.mark_for_resync(self.id(), &format!("{CAUSE} (up to snapshot ID {end})")).await?;
-                    sleep(TRIM_POLL).await;
+                    pause = TRIM_POLL;
+                }
+                // Each new copy is reported once.
+                let outdated = Vec::from_iter(
+                    untrimmed.into_iter().filter(is_new).map(|id| (record_key(id), current.clone())),
+                );
+                if !outdated.is_empty() {
+                    pool.write(&header, WriteOp::new().assert_exists().omap_set(outdated)).await?;
                 }
                 if !trimmed.is_empty() {
                     let keys = Vec::from_iter(trimmed.into_iter().map(record_key));
                     pool.write(&header, WriteOp::new().assert_exists().omap_rm_keys(keys)).await?;
                 }
             }
-            sleep(PEER_POLL).await;
-        }
-    }
-
-    /// Returns the ID of the snapshot up to which a peer is making a full copy. With several peers, it may be too high.
-    async fn end_of_full_copy(&self, entries: &[SnapshotEntry]) -> Result<Option<u64>> {
-        let oldest_of =
-            |peer: &String| entries.iter().find(|it| it.mirror_peers.contains(peer)).map(|it| it.id);
-        let end = entries.iter().flat_map(|it| &it.mirror_peers).filter_map(oldest_of).max();
-        match end {
-            Some(end) => Ok(self.is_in_full_copy().await?.then_some(end)),
-            None => Ok(sync_point(entries)),
+            was_watched = true;
+            if timeout(pause, updates.next()).await == Ok(None) {
+                return Ok(());
+            }
         }
     }
 }
@@ -132,6 +172,26 @@ impl Image {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_another_peer_or_global_id_is_a_new_copy() {
+        let of = |name: &str, peers: &str| {
+            copies(&[SnapshotEntry {
+                id: 1,
+                name: name.to_owned(),
+                kind: crate::SnapshotKind::Mirror,
+                uses_parent: false,
+                is_in_use: false,
+                has_valid_object_map: true,
+                mirror_peers: peers.chars().map(String::from).collect(),
+            }])
+        };
+        let record = of(".mirror.primary.g.1", "ab");
+        assert!(has_new_copy(b"", &record));
+        assert!(!has_new_copy(record.as_bytes(), &of(".mirror.primary.g.2", "b")));
+        assert!(has_new_copy(record.as_bytes(), &of(".mirror.primary.g.2", "bc")));
+        assert!(has_new_copy(record.as_bytes(), &of(".mirror.primary.h.2", "a")));
+    }
 
     #[test]
     fn trim_queue_is_hexadecimal_and_belongs_to_its_pool() {
