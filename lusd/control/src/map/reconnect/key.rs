@@ -8,7 +8,7 @@
 //!           └─── next instance ◄── rolling restart ◄──────┘
 //! ```
 //!
-//! The key is tested once more immediately before the restart.
+//! A `keyfile`, which holds only the key, counts as the keyring. The key is tested once more immediately before the restart.
 //!
 //! A container that mounts only the keyring file keeps the old, unlinked file when the node's copy is replaced. If the
 //! monitors reject that key, the daemon also restarts. The container's entry point then ends the container
@@ -39,27 +39,43 @@ const REFUSED_MAX: Duration = Duration::from_secs(300);
 /// How long the monitors may take to answer before they are assumed to have no quorum.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The candidate paths of the daemon's keyring, in search order.
+/// The file from which librados reads the daemon's key.
 #[derive(Debug)]
-struct Keyring(Vec<PathBuf>);
+struct Keyring {
+    /// The candidate paths, in search order.
+    paths: Vec<PathBuf>,
+    is_keyfile: bool,
+}
 
 impl Keyring {
-    /// Uses the keyring file set in `options`, or else the files in `usual`, which is the value of Ceph's `keyring`
-    /// option.
-    fn new(options: &ClusterOptions, usual: &str) -> Self {
-        Self(match &options.keyring {
+    /// Finds the file as librados does. `configured` returns the value of a Ceph option.
+    fn new(options: &ClusterOptions, ceph_args: &str, configured: impl Fn(&str) -> String) -> Self {
+        let arguments = ceph_args.split_whitespace().chain(options.argv.iter().map(String::as_str));
+        let keyfile = keyfile_argument(arguments).map_or_else(|| configured("keyfile"), str::to_owned);
+        if !keyfile.is_empty() {
+            return Self { paths: vec![keyfile.into()], is_keyfile: true };
+        }
+        let paths = match &options.keyring {
             Some(file) => vec![file.clone()],
-            None => usual.split([',', ';', ' ']).filter(|name| !name.is_empty()).map(PathBuf::from).collect(),
-        })
+            None => configured("keyring")
+                .split([',', ';', ' '])
+                .filter(|name| !name.is_empty())
+                .map(PathBuf::from)
+                .collect(),
+        };
+        Self { paths, is_keyfile: false }
     }
 
     /// Returns the section headers and key lines of the first readable keyring file.
     async fn keys(&self) -> Vec<String> {
-        for file in &self.0 {
+        for file in &self.paths {
             if lusd_ceph::check_config_file(file.as_ref()).is_ok()
                 && let Ok(text) = tokio::fs::read_to_string(file).await
             {
-                let is_key = |line: &&str| line.starts_with("key") || line.starts_with('[');
+                let is_key = |line: &&str| match self.is_keyfile {
+                    true => !line.is_empty(),
+                    false => line.starts_with("key") || line.starts_with('['),
+                };
                 return text.lines().map(str::trim).filter(is_key).map(str::to_owned).collect();
             }
         }
@@ -68,7 +84,7 @@ impl Keyring {
 
     /// Returns whether the keyring is a bind mount of a file that has been replaced or removed.
     async fn is_unlinked(&self) -> bool {
-        for file in &self.0 {
+        for file in &self.paths {
             if let Ok(found) = tokio::fs::metadata(file).await {
                 return found.nlink() == 0;
             }
@@ -78,9 +94,22 @@ impl Keyring {
 
     /// Returns the keyring path for messages: the first file that exists, or else the first candidate.
     fn display_path(&self) -> String {
-        let file = self.0.iter().find(|file| file.exists()).or(self.0.first());
+        let file = self.paths.iter().find(|file| file.exists()).or(self.paths.first());
         file.map_or_else(|| "its keyring".to_owned(), |file| file.display().to_string())
     }
+}
+
+/// Returns the last `--keyfile` of a command line. librados stores that file's content in the option `key`, and leaves
+/// the option `keyfile` empty.
+fn keyfile_argument<'a>(mut arguments: impl Iterator<Item = &'a str>) -> Option<&'a str> {
+    let mut found = None;
+    while let Some(argument) = arguments.next() {
+        found = match argument {
+            "--keyfile" | "-K" => arguments.next(),
+            _ => argument.strip_prefix("--keyfile=").or(found),
+        };
+    }
+    found
 }
 
 /// The requests with which the daemon tests its key.
@@ -95,8 +124,13 @@ trait Monitors {
 impl Reconnector {
     /// Resolves when a restart would give the daemon a new key, and this daemon may restart.
     pub(super) async fn until_key_changes(&self) -> EndReason {
-        let keyring = Keyring::new(&self.options, &self.control.conf_get("keyring").unwrap_or_default());
-        let remedy = caps::auth_command(&self.turn.me.id, &self.pool, &[]);
+        let ceph_args = std::env::var("CEPH_ARGS").unwrap_or_default();
+        let keyring =
+            Keyring::new(&self.options, &ceph_args, |name| self.control.conf_get(name).unwrap_or_default());
+        let remedy = match keyring.is_keyfile {
+            true => format!("ceph auth get-key {}", self.options.name),
+            false => format!("{} -o -", caps::auth_command(&self.turn.me.id, &self.pool, &[])),
+        };
         let (options, control) = (self.options.clone(), self.control.clone());
         let monitors = LiveMonitors { options, control, idle: Arc::new(Semaphore::new(1)) };
         wait_for_restart_slot(&keyring, &self.turn, &remedy, &monitors).await;
@@ -212,7 +246,7 @@ async fn until_changed(
                          container with ceph orch daemon restart"
                             .to_owned()
                     }
-                    false => format!("write the output of this command to that file: {remedy} -o -"),
+                    false => format!("write the output of this command to that file: {remedy}"),
                 };
                 let text = format!(
                     "the monitors refuse the key in {place}, and the daemon's old key will stop working within \
@@ -308,7 +342,10 @@ mod tests {
         }
 
         fn keyring(&self) -> Keyring {
-            Keyring(vec![self.folder.path().join("elsewhere"), self.visible_file()])
+            Keyring {
+                paths: vec![self.folder.path().join("elsewhere"), self.visible_file()],
+                is_keyfile: false,
+            }
         }
 
         async fn watch(&self) {
@@ -323,7 +360,7 @@ mod tests {
                 register(&store, other, port).await;
             }
             let turn = RollingRestart { store, me, health_checks: self.health_checks.clone() };
-            wait_for_restart_slot(&self.keyring(), &turn, "lus daemon auth a", self).await;
+            wait_for_restart_slot(&self.keyring(), &turn, "lus daemon auth a -o -", self).await;
         }
 
         /// Returns true if the keyring watch ends within `time`, which is its signal to restart the daemon.
@@ -362,6 +399,44 @@ mod tests {
             assert!(fixture.ends_within(&mut watch, 2 * KEY.interval).await);
             assert_eq!(fixture.reported(), None);
         }
+    }
+
+    #[test]
+    fn keyfile_overrides_the_keyring_wherever_it_is_named() {
+        for (argv, ceph_args, in_conf, expected) in [
+            ("", "", "", "/keyring"),
+            ("", "", "/conf", "/conf"),
+            ("", "-K /env", "/conf", "/env"),
+            ("--keyfile /argv --debug-ms 1", "--keyfile=/env", "/conf", "/argv"),
+            ("--keyfile=/argv", "", "", "/argv"),
+        ] {
+            let mut options = ClusterOptions::new("client.lus.a");
+            options.keyring = Some("/keyring".into());
+            options.argv = argv.split_whitespace().map(str::to_owned).collect();
+            assert_eq!(Keyring::new(&options, ceph_args, |_| in_conf.to_owned()).display_path(), expected);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn daemon_restarts_when_the_symlink_of_its_keyfile_is_swapped() {
+        let (fixture, store) = (Fixture::new(), store().await);
+        let project = |key: &str| {
+            let link = fixture.folder.path().join("link");
+            std::fs::write(fixture.folder.path().join(key), key).unwrap();
+            std::os::unix::fs::symlink(key, &link).unwrap();
+            std::fs::rename(link, fixture.file()).unwrap();
+        };
+        project("old");
+        let me = register(&store, "a", 1).await;
+        let restart = RollingRestart { store, me, health_checks: fixture.health_checks.clone() };
+        let keyfile = Keyring { paths: vec![fixture.file()], is_keyfile: true };
+        let mut watch = std::pin::pin!(wait_for_restart_slot(&keyfile, &restart, "", &fixture));
+        assert!(!fixture.ends_within(&mut watch, 2 * KEY.interval).await);
+        project("old");
+        assert!(!fixture.ends_within(&mut watch, 2 * KEY.interval).await, "the key is the same");
+        fixture.monitors.set("new");
+        project("new");
+        assert!(fixture.ends_within(&mut watch, 2 * KEY.interval).await);
     }
 
     #[tokio::test(start_paused = true)]
