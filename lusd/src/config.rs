@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use lus_map::DaemonId;
 use lusd_block::stale::limits::IDLE_PING_DELAY;
-use lusd_ceph::ClusterOptions;
+use lusd_ceph::{ClusterOptions, MonitorList};
 use lusd_iscsi_tcp::service::{IscsiLimits, Redirect};
 use lusd_nvme_tcp::service::NvmeLimits;
 use lusd_tasks::service::BufferLimits;
@@ -195,6 +195,8 @@ pub struct Config {
     pub hostname: String,
     /// The service type and daemon ID under which the daemon appears in Ceph's service map.
     pub service: (String, String),
+    /// The monitors that the daemon has learned. All copies of the configuration share them.
+    pub monitors: MonitorList,
     settings: Settings,
     conf: Option<PathBuf>,
     keyring: Option<PathBuf>,
@@ -370,6 +372,7 @@ impl Config {
             limits: Limits::default(),
             hostname: environment.hostname.clone(),
             service: Default::default(),
+            monitors: MonitorList::default(),
             settings,
             conf: cli.conf.clone().or(conf).map(absolute),
             keyring: keyring.map(absolute),
@@ -460,6 +463,7 @@ impl Config {
         options.conf.clone_from(&self.conf);
         options.cluster.clone_from(&self.cluster);
         options.keyring.clone_from(&self.keyring);
+        options.monitors = self.monitors.clone();
         options.argv.clone_from(&self.rest);
         if let Some(mon_host) = &self.mon_host {
             options.options.push(("mon_host".to_owned(), mon_host.clone()));

@@ -60,7 +60,8 @@ fn prepare() -> Result<Start, ConfigError> {
     if cli.version {
         return Ok(Start::Print(version()));
     }
-    let config = Config::local(cli, &environment)?;
+    let mut config = Config::local(cli, &environment)?;
+    config.monitors = process::inherited_monitors();
     Ok(Start::Run(Box::new(config), environment))
 }
 
@@ -107,13 +108,14 @@ fn run_daemon(
         .enable_all()
         .build()?;
     let inherited = Inherited { listeners, helper: helper.connect() };
+    let monitors = config.monitors.clone();
     let ended = runtime.block_on(app::run(config, environment, log.clone(), detached, earlier, inherited));
     // Only a crash leaves the listeners with the service manager.
     process::discard_stored_listeners();
     if let Ok(RunOutcome::Restart(restart)) = &ended {
         warn!("restarting in place");
         log.flush_pending();
-        let error = process::reexec(*restart, working_dir, helper);
+        let error = process::reexec(*restart, working_dir, helper, &monitors);
         error!(%error, "cannot re-execute the daemon");
         return Err(error.into());
     }

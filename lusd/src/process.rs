@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use lus_map::Epoch;
+use lusd_ceph::MonitorList;
 use nix::unistd::{Gid, Group, Uid, User};
 use rustix::process::{Resource, Rlimit};
 
@@ -32,6 +33,8 @@ const DETACHED_ENV: &str = "LUSD_DETACHED_BY";
 /// Environment variable that carries the `RestartState` across a re-exec, as `PID COUNT UP_FROM`. The PID ensures that
 /// a value inherited from another process is ignored.
 const RESTARTED_ENV: &str = "LUSD_RESTARTED";
+/// Environment variable that carries the learned monitors across a re-exec.
+const MONITORS_ENV: &str = "LUSD_MONITORS";
 /// Maximum backoff before the daemon registers in the LUS map again after consecutive restarts.
 const RESTART_BACKOFF_MAX: Duration = Duration::from_secs(30);
 /// If the daemon has run for this long without a restart, the backoff for its next restart is reset.
@@ -133,9 +136,19 @@ impl RestartState {
     }
 }
 
+/// Returns the monitors that this process had learned before its re-exec.
+pub fn inherited_monitors() -> MonitorList {
+    MonitorList::inherit(RestartState::of_process().and_then(|_| std::env::var(MONITORS_ENV).ok()))
+}
+
 /// Re-executes the program in this process, with the same arguments and the original working directory. This ends all
 /// threads and closes all files except the standard streams. Returns only on failure.
-pub fn reexec(restart: RestartState, working_dir: Option<&Path>, helper: HelperSocket) -> std::io::Error {
+pub fn reexec(
+    restart: RestartState,
+    working_dir: Option<&Path>,
+    helper: HelperSocket,
+    monitors: &MonitorList,
+) -> std::io::Error {
     let program = match own_program() {
         Ok(program) => program,
         Err(error) => return error,
@@ -146,6 +159,7 @@ pub fn reexec(restart: RestartState, working_dir: Option<&Path>, helper: HelperS
         command.arg0(name);
     }
     command.args(args).env_remove(DETACHED_ENV);
+    command.env_remove(MONITORS_ENV).envs(monitors.changed().map(|list| (MONITORS_ENV, list)));
     helper.pass_to(&mut command);
     command.env(RESTARTED_ENV, format!("{} {} {}", std::process::id(), restart.count, restart.up_from.0));
     if let Some(working_dir) = working_dir.filter(|working_dir| working_dir.is_dir()) {

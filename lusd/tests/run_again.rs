@@ -46,6 +46,11 @@ fn child_process_reexecs_while_spawning_threads() {
     std::thread::park_timeout(Duration::from_millis(10));
     panic!(
         "{}",
-        reexec(RestartState { count: count + 1, up_from: Epoch(1) }, None, HelperSocket::open(None, None))
+        reexec(
+            RestartState { count: count + 1, up_from: Epoch(1) },
+            None,
+            HelperSocket::open(None, None),
+            &Default::default()
+        )
     );
 }

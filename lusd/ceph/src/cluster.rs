@@ -141,8 +141,16 @@ impl Cluster {
         })?;
         let handle = create(options)?;
         configure(&handle, options)?;
+        let monitors = options.monitors.for_new_client();
+        if let Some(monitors) = &monitors {
+            conf_set(&handle, "mon_host", &cstring("option value", monitors)?)?;
+        }
         // SAFETY: the handle is live and not connected yet.
         let connected = check("rados_connect", &options.name, unsafe { sys::rados_connect(handle.0) });
+        // A rejected key is no reason to leave the learned monitors. The configured ones can also fail in DNS.
+        if connected.as_ref().is_err_and(|error| monitors.is_none() || error.errno() == Errno::ETIMEDOUT) {
+            options.monitors.record_failure(monitors.is_none());
+        }
         connected.map_err(|error| match error.errno() {
             Errno::EIO => Error::UnreadableKey { name: options.name.clone() },
             // librados 20.2 also returns ENOENT for a key that it cannot decode.

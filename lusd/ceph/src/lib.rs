@@ -49,6 +49,7 @@ mod journal;
 mod migration;
 mod mirror;
 mod mirror_guard;
+mod monitor_list;
 mod object_map;
 mod operation;
 mod options;
@@ -88,6 +89,7 @@ pub use io::{FinishedRead, IO_MAX_BYTES, RANGE_MAX_BYTES, SubmitError, Token, WR
 pub use lusd_completion::{Completed, CompletionQueue, Errno, Mapped, OpBuffers, QueueWaiter};
 pub use migration::{Migration, MigrationState};
 pub use mirror_guard::MirrorWait;
+pub use monitor_list::MonitorList;
 pub use operation::{ReadOp, ReadReply, Snapshot, Stat, WriteOp};
 pub use options::ClusterOptions;
 pub use pending::longest_wait;

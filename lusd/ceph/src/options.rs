@@ -2,6 +2,8 @@
 
 use std::{ffi::CStr, path::PathBuf};
 
+use crate::MonitorList;
+
 /// The options that a client for image I/O needs, each with its only safe value. They are set before the client
 /// connects, and read back afterwards in case the monitors' configuration overrides them. Pool and image overrides are
 /// checked too.
@@ -43,7 +45,7 @@ pub(crate) const THROTTLES: [&str; 2] = ["objecter_inflight_ops", "objecter_infl
 pub(crate) const READ_AHEAD: (&str, &str, &CStr) = ("ms_tcp_prefetch_max_size", "4096", c"32768");
 
 /// Settings for [`Cluster::connect`](crate::Cluster::connect). Later sources override earlier ones: the configuration
-/// file, `CEPH_ARGS`, `argv`, `keyring`, `options`.
+/// file, `CEPH_ARGS`, `argv`, `keyring`, `options`, `monitors`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterOptions {
     /// The configuration file. `None` selects `$CEPH_CONF` or Ceph's default locations.
@@ -58,6 +60,8 @@ pub struct ClusterOptions {
     pub options: Vec<(String, String)>,
     /// Ceph's own command-line options (`--mon-host X`, `--debug-ms=1`). An unknown argument is an error.
     pub argv: Vec<String>,
+    /// The monitors, if they have changed since the program started.
+    pub monitors: MonitorList,
     /// Whether to set and verify the options that image I/O requires.
     pub(crate) for_images: bool,
 }
@@ -72,6 +76,7 @@ impl ClusterOptions {
             keyring: None,
             options: vec![("admin_socket".into(), String::new())],
             argv: Vec::new(),
+            monitors: MonitorList::default(),
             for_images: false,
         }
     }

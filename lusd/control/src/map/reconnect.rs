@@ -9,19 +9,24 @@ mod declared_down;
 mod key;
 mod monitors;
 
+use std::convert::Infallible;
 use std::sync::Arc;
+use std::time::Duration;
 
 use lus_map::LusMap;
 use lus_map_store::{MapStore, MapWatch};
 use lusd_block::service::BlockService;
 use lusd_ceph::{Cluster, ClusterOptions};
-use tracing::debug;
+use tracing::{debug, info};
 
 use self::causes::Cause;
 use super::register::EndReason;
 use super::rolling_restart::RollingRestart;
 use crate::owner::missing_caps::MissingCaps;
 use crate::rados::clients::DataClients;
+
+/// Monitors are replaced one at a time, so a list of this age still has one that answers.
+const MONITOR_LIST_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Watches for each cause of a restart.
 pub struct Reconnector {
@@ -54,6 +59,19 @@ impl Reconnector {
             reason = self.until_key_changes() => reason,
             reason = self.until_monitors_are_lost() => reason,
             reason = self.until_declared_down() => reason,
+            never = self.follow_monitors() => match never {},
+        }
+    }
+
+    /// Keeps the list of monitors current for the clients that the daemon creates later.
+    async fn follow_monitors(&self) -> Infallible {
+        loop {
+            match self.options.monitors.refresh(&self.control).await {
+                Ok(Some(monitors)) => info!(monitors, "the monitors have changed"),
+                Ok(None) => {}
+                Err(error) => debug!(%error, "cannot list the monitors"),
+            }
+            tokio::time::sleep(MONITOR_LIST_INTERVAL).await;
         }
     }
 
