@@ -322,18 +322,19 @@ async fn register(
     let control = step("the monitors", connect::connect(&config, &options)).await?;
     *connected = Some(control.clone());
     let mut config = options::with_central(config, &control, environment, health_checks).await?;
-    if config.differences().all(|(name, ..)| name != "lus_portal") {
-        portals::complete_default(&mut config.portals);
-        if config.differences().all(|(name, ..)| name != "lus_nvme_portals") {
-            portals::complete_default(&mut config.nvme_portals);
-        }
-    }
     let (store, map) = step("the LUS map", register::open_map(&control, &config.pool)).await?;
     register::check_enabled(&map)?;
     if let Some(earlier) = earlier {
         register::check_not_superseded(&map, &config.id, earlier.up_from)?;
     }
     evidence::commit_saved(&config, &store).await?;
+    config.resolve_subnets(&portals::own_ips(&map))?;
+    if config.differences().all(|(name, ..)| name != "lus_portal") {
+        portals::complete_default(&mut config.portals);
+        if config.differences().all(|(name, ..)| name != "lus_nvme_portals") {
+            portals::complete_default(&mut config.nvme_portals);
+        }
+    }
     // Bind the portals before testing that the daemon may blocklist clients: every such test creates a new OSD map, and
     // startup may be retried for a long time while a portal address is missing.
     let bound = Bound::with_inherited(&config.portals, listeners)?;

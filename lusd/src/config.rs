@@ -5,7 +5,7 @@
 //! the options from the monitors ([`Config::with_central`]).
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,10 +21,12 @@ use crate::data_path::Limits;
 
 pub mod cli;
 pub mod ini;
+pub mod listen;
 pub mod options;
 
 use cli::Cli;
 use ini::Ini;
+use listen::Listen;
 use options::{BadValue, OPTIONS, OptionSpec, Value};
 
 /// Maximum accepted size of the monitors' response to `config get`.
@@ -151,7 +153,7 @@ pub struct Config {
     pub cluster: String,
     /// Process and logging settings.
     pub run: Run,
-    /// Addresses on which to listen for iSCSI connections.
+    /// Addresses on which to listen for iSCSI connections. Subnets are missing until [`Config::resolve_subnets`].
     pub portals: Vec<SocketAddr>,
     /// Portal addresses advertised to hosts. If empty, the listening addresses are advertised.
     pub announced: Vec<SocketAddr>,
@@ -396,6 +398,20 @@ impl Config {
         self.typed(cores)
     }
 
+    /// Replaces each subnet among the listening addresses by one of the `local` addresses.
+    ///
+    /// # Errors
+    /// `AddrNotAvailable` if a subnet has none of them.
+    pub fn resolve_subnets(&mut self, local: &[IpAddr]) -> std::io::Result<()> {
+        self.portals = self.settings.resolved("lus_portal", local)?;
+        self.nvme_portals = self.settings.resolved("lus_nvme_portals", local)?;
+        if self.nvme_portals.is_empty() {
+            self.nvme_portals = with_port(&self.portals, options::NVME_PORT);
+        }
+        self.peer_address = self.settings.resolved("lus_peer_address", local)?.pop();
+        Ok(())
+    }
+
     /// Returns the `lus_` options that were set but are not recognized, because they are misspelled or belong to
     /// another version.
     pub fn unknown(&self) -> &[String] {
@@ -483,7 +499,7 @@ impl Config {
         }
         self.nvme_discovery_port =
             u16::try_from(s.number("lus_nvme_discovery_port")).ok().filter(|port| *port != 0);
-        self.peer_address = s.address("lus_peer_address");
+        self.peer_address = s.portals("lus_peer_address").pop();
         self.peer_secure = match s.text("lus_peer_mode") {
             "ceph" => None,
             mode => Some(mode == "secure"),
@@ -686,18 +702,28 @@ impl Settings {
         }
     }
 
-    fn portals(&self, name: &str) -> Vec<SocketAddr> {
+    fn listens(&self, name: &str) -> &[Listen] {
         match self.value(name) {
-            Value::Portals(portals) => portals.clone(),
-            _ => unreachable!("{name} is a list of portals in the table"),
+            Value::Portals(portals) => portals,
+            Value::Address(address) => address.as_slice(),
+            _ => unreachable!("{name} has addresses in the table"),
         }
     }
 
-    fn address(&self, name: &str) -> Option<SocketAddr> {
-        match self.value(name) {
-            Value::Address(address) => *address,
-            _ => unreachable!("{name} is an address in the table"),
+    /// Returns the addresses of an option, without its subnets.
+    fn portals(&self, name: &str) -> Vec<SocketAddr> {
+        self.listens(name).iter().filter_map(|listen| listen.address()).collect()
+    }
+
+    fn resolved(&self, name: &str, local: &[IpAddr]) -> std::io::Result<Vec<SocketAddr>> {
+        let mut addresses = Vec::new();
+        for listen in self.listens(name) {
+            let address = listen.resolve(name, local)?;
+            if !addresses.contains(&address) {
+                addresses.push(address);
+            }
         }
+        Ok(addresses)
     }
 }
 
@@ -797,6 +823,33 @@ mod tests {
         let environment = environment();
         let cli = arguments(args.split_whitespace().map(str::to_owned), &environment)?;
         Config::local(cli, &environment)
+    }
+
+    #[test]
+    fn subnet_selects_the_first_local_address_in_it() {
+        let local =
+            ["127.0.0.1", "10.1.0.5", "10.1.0.6", "10.2.0.5", "fd00::5"].map(|ip| ip.parse().unwrap());
+        let resolved = |args: &str| {
+            let mut config = config(&format!("-i a {args}"), "").unwrap();
+            config
+                .resolve_subnets(&local)
+                .map(|()| format!("{:?} {:?} {:?}", config.portals, config.nvme_portals, config.peer_address))
+        };
+        assert_eq!(
+            resolved("--lus-portal 10.1.0.0/24,fd00::/64:3261,10.1.0.5").unwrap(),
+            "[10.1.0.5:3260, [fd00::5]:3261] [10.1.0.5:4420, [fd00::5]:4420] None"
+        );
+        assert_eq!(
+            resolved("--lus-nvme-portals [fd00::]/64 --lus-peer-address 10.2.0.0/16:7300").unwrap(),
+            "[0.0.0.0:3260] [[fd00::5]:4420] Some(10.2.0.5:7300)"
+        );
+        let error = resolved("--lus-portal 10.1.0.0/24,10.3.0.0/24").unwrap_err();
+        assert_eq!(error.kind(), std::io::ErrorKind::AddrNotAvailable);
+        assert_eq!(error.to_string(), "lus_portal: this node has no address in 10.3.0.0/24");
+        for bad in ["10.1.0.0/33", "10.1.0.0/", "10.1.0.0/24:0", "10.1.0.0:3260/24", "0.0.0.0/0"] {
+            assert!(config(&format!("-i a --lus-portal {bad}"), "").is_err(), "{bad}");
+        }
+        assert!(config("-i a --lus-portal-announce 10.1.0.0/24", "").is_err());
     }
 
     #[test]

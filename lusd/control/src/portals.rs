@@ -127,6 +127,13 @@ fn own_addresses(maps: &[&LusMap]) -> Vec<Address> {
     addresses
 }
 
+/// Returns this node's addresses without floating portals. Those that other machines can reach come first.
+pub fn own_ips(map: &LusMap) -> Vec<IpAddr> {
+    let mut addresses = own_addresses(&[map]);
+    addresses.sort_by_key(|address| !address.is_external());
+    addresses.into_iter().map(|address| address.ip).collect()
+}
+
 /// Adds the IPv6 wildcard to the default value of `lus_portal` if hosts can reach this node only by IPv6.
 pub fn complete_default(listens: &mut Vec<SocketAddr>) {
     if is_ipv6_only(&addresses()) {

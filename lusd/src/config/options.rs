@@ -1,8 +1,9 @@
 //! The option table of `lusd`. It drives the parsing of the command line, ceph.conf and the monitors' configuration, as
 //! well as `--help` and value validation.
 
-use std::net::SocketAddr;
 use std::time::Duration;
+
+use super::listen::Listen;
 
 /// The type of an option's value. Ranges are inclusive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,13 +24,13 @@ pub enum Kind {
     /// A duration: a decimal number of seconds, or a number with a unit (`ms`, `s`, `m`, `h`, `d`, `y`). The range is
     /// in whole seconds.
     Seconds(u64, u64),
-    /// A list of `ADDRESS:PORT`, separated by commas or spaces. The port defaults to 3260.
+    /// A list of [`Listen`], separated by commas or spaces. The port defaults to 3260.
     Portals,
-    /// A possibly empty list of `ADDRESS:PORT`, in which wildcard addresses are not allowed.
+    /// A possibly empty list of `ADDRESS:PORT`, in which wildcards and subnets are not allowed.
     PortalsOrNone,
-    /// A possibly empty list of `ADDRESS:PORT`. The port defaults to 4420.
+    /// A possibly empty list of [`Listen`]. The port defaults to 4420.
     NvmePortals,
-    /// `ADDRESS`, `ADDRESS:PORT`, or the empty string.
+    /// One [`Listen`], or the empty string.
     AddressOrNone,
 }
 
@@ -74,7 +75,12 @@ const YEAR_S: u64 = 365 * 86_400;
 /// All lusd options, plus the Ceph options that lusd implements itself (`log_file`, `pid_file`, `admin_socket`,
 /// `crash_dir`).
 pub const OPTIONS: &[OptionSpec] = &[
-    row("lus_portal", Kind::Portals, "0.0.0.0:3260", "addresses to listen on for iSCSI connections"),
+    row(
+        "lus_portal",
+        Kind::Portals,
+        "0.0.0.0:3260",
+        "addresses to listen on for iSCSI connections; a subnet selects the node's address in it",
+    ),
     row(
         "lus_portal_announce",
         Kind::PortalsOrNone,
@@ -350,9 +356,9 @@ pub enum Value {
     /// A value of [`Kind::Seconds`].
     Time(Duration),
     /// A value of [`Kind::Portals`] or [`Kind::PortalsOrNone`].
-    Portals(Vec<SocketAddr>),
+    Portals(Vec<Listen>),
     /// A value of [`Kind::AddressOrNone`]. Port 0 means that no port was given.
-    Address(Option<SocketAddr>),
+    Address(Option<Listen>),
 }
 
 /// The reason why an option value is invalid.
@@ -417,9 +423,10 @@ impl OptionSpec {
             Kind::Portals => portals(text, ISCSI_PORT).map(Value::Portals),
             Kind::AddressOrNone if text.is_empty() => Ok(Value::Address(None)),
             Kind::AddressOrNone => {
-                let address = address(text, 0).filter(|address| !address.ip().is_unspecified());
-                let form =
-                    BadValue::Form("an address such as 192.0.2.1, 192.0.2.1:6900 or [2001:db8::1]:6900");
+                let address = Listen::parse(text, 0).filter(|address| !address.is_wildcard());
+                let form = BadValue::Form(
+                    "an address such as 192.0.2.1, 192.0.2.1:6900 or [2001:db8::1]:6900, or a subnet",
+                );
                 address.map(|address| Value::Address(Some(address))).ok_or(form)
             }
             Kind::PortalsOrNone | Kind::NvmePortals if text.trim().is_empty() => {
@@ -427,7 +434,7 @@ impl OptionSpec {
             }
             Kind::NvmePortals => portals(text, NVME_PORT).map(Value::Portals),
             Kind::PortalsOrNone => match portals(text, ISCSI_PORT)? {
-                list if list.iter().any(|portal| portal.ip().is_unspecified()) => {
+                list if list.iter().any(|portal| portal.is_wildcard() || portal.address().is_none()) => {
                     Err(BadValue::Form("addresses that hosts can connect to"))
                 }
                 list => Ok(Value::Portals(list)),
@@ -445,8 +452,9 @@ impl OptionSpec {
             Kind::Count(min, max) => format!("{min}..{max}"),
             Kind::Bytes(min, max) => format!("{}..{}", bytes_text(min), bytes_text(max)),
             Kind::Seconds(min, max) => format!("{min}..{max} s"),
-            Kind::Portals | Kind::PortalsOrNone | Kind::NvmePortals => "ADDR[:PORT],...".to_owned(),
-            Kind::AddressOrNone => "ADDR[:PORT]".to_owned(),
+            Kind::Portals | Kind::NvmePortals => "ADDR[/BITS][:PORT],...".to_owned(),
+            Kind::PortalsOrNone => "ADDR[:PORT],...".to_owned(),
+            Kind::AddressOrNone => "ADDR[/BITS][:PORT]".to_owned(),
         }
     }
 }
@@ -504,17 +512,12 @@ fn seconds(text: &str) -> Option<Duration> {
     Some(Duration::from_nanos(u64::try_from(nanos).ok()?))
 }
 
-/// Parses a socket address, using `port` if the text has no port.
-fn address(text: &str, port: u16) -> Option<SocketAddr> {
-    let ip = text.strip_prefix('[').and_then(|text| text.strip_suffix(']')).unwrap_or(text);
-    text.parse().ok().or_else(|| Some(SocketAddr::new(ip.parse().ok()?, port)))
-}
-
-fn portals(text: &str, default_port: u16) -> Result<Vec<SocketAddr>, BadValue> {
-    const FORM: BadValue = BadValue::Form("addresses such as 192.0.2.1:3260, [2001:db8::1]:3260");
+fn portals(text: &str, default_port: u16) -> Result<Vec<Listen>, BadValue> {
+    const FORM: BadValue =
+        BadValue::Form("addresses such as 192.0.2.1:3260, [2001:db8::1]:3260, 192.0.2.0/24:3260");
     let mut portals = Vec::new();
     for part in text.split([',', ' ', ';']).filter(|part| !part.is_empty()) {
-        let address = address(part, default_port).ok_or(FORM)?;
+        let address = Listen::parse(part, default_port).ok_or(FORM)?;
         if address.port() == 0 {
             return Err(FORM);
         }
@@ -609,14 +612,14 @@ mod tests {
         else {
             panic!()
         };
-        let found: Vec<_> = found.iter().map(ToString::to_string).collect();
+        let found: Vec<_> = found.iter().map(|it| it.address().unwrap().to_string()).collect();
         assert_eq!(found, ["127.0.0.1:3261", "10.0.0.1:3260", "[::1]:3262", "[2001:db8::1]:3260"]);
         for text in ["", ",", "host:3260", "10.0.0.1:0", "10.0.0.1:65536", "::1:3260:x"] {
             assert!(row.parse(text).is_err(), "{text}");
         }
         let peer = find("lus_peer_address").unwrap();
         for (text, found) in [("", None), ("10.0.0.1", Some("10.0.0.1:0")), ("[::1]:7", Some("[::1]:7"))] {
-            let found = found.map(|address| address.parse().unwrap());
+            let found = found.map(|address| Listen::Address(address.parse().unwrap()));
             assert_eq!(peer.parse(text), Ok(Value::Address(found)), "{text}");
         }
         assert!(["host", "0.0.0.0", "10.0.0.1,10.0.0.2", "::"].iter().all(|text| peer.parse(text).is_err()));
