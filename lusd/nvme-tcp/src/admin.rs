@@ -124,6 +124,7 @@ impl AdminQueue {
 
     pub(crate) fn next_wakeup(&self, now: Instant) -> Instant {
         let deadline = self.closes_at.unwrap_or_else(|| self.keep_alive_deadline());
+        let deadline = self.discovery.next_expiry().map_or(deadline, |expiry| expiry.min(deadline));
         if self.size_waits.is_empty() { deadline } else { deadline.min(now + SIZE_POLL_INTERVAL) }
     }
 
@@ -159,8 +160,8 @@ impl AdminQueue {
                     .load(&self.service.tasks.view(), &self.controller)
                     .map_err(|_| End::NoAccess)?;
             }
-        } else if loaded != Some(generation) {
-            self.discovery.load(generation, &self.controller.path, &self.service);
+        } else if loaded != Some(generation) || self.discovery.next_expiry().is_some_and(|time| now >= time) {
+            self.discovery.load(generation, &self.controller.path, &self.service, now);
         }
         if loaded.is_none() {
             self.namespaces.forget_changes();

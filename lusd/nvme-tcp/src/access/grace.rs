@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use super::{Path, Refusal};
 
 /// A minute for the administrator, and time for the change to reach the daemon.
-const GRACE_PERIOD: Duration = Duration::from_secs(70);
+pub(crate) const GRACE_PERIOD: Duration = Duration::from_secs(70);
 /// Maximum number of paths in their grace period. It exceeds the default limit of sessions.
 const PATHS_MAX: usize = 4096;
 
