@@ -1,5 +1,8 @@
 //! `lus lun`: maps LUs to LUNs for the hosts of a target.
 
+mod attachment;
+mod volume;
+
 use std::collections::HashSet;
 use std::time::Duration;
 
@@ -91,6 +94,9 @@ pub(crate) enum LunCommand {
         #[arg(long)]
         known: bool,
     },
+    /// Print a Kubernetes PersistentVolume and its claim for a mapped logical unit
+    #[command(after_long_help = volume::EXAMPLES)]
+    Pv(volume::Volume),
 }
 
 /// Arguments shared by `lus lun map` and `lus lun unmap`.
@@ -170,6 +176,7 @@ impl LunCommand {
                 let ask = UnmapLun { target: target.clone(), lu: lu.clone(), lun: *lun, host: host.clone() };
                 Ok(session.change(|map, origin| change::lun::unmap(map, origin, &ask)).await?.into_reply())
             }
+            Self::Pv(volume) => volume.run(session).await,
             Self::Ls { target, known } => {
                 let map = session.map_if_any().await?;
                 let logins = session.logins(std::slice::from_ref(target)).await?;

@@ -18,5 +18,6 @@ mod support;
 mod takeover;
 mod tls;
 mod trash;
+mod volumes;
 mod widening;
 mod withdrawn;
