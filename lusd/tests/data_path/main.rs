@@ -37,6 +37,7 @@ mod read_only;
 mod relay;
 mod reservations;
 mod sessions;
+mod silence;
 mod stale;
 mod stats;
 mod throttle;

@@ -12,6 +12,7 @@ mod host;
 mod malformed;
 mod other_hosts;
 mod reservations;
+mod silence;
 mod stale;
 mod tls;
 mod tunnel;

@@ -5,6 +5,7 @@ mod input;
 mod locations;
 mod nvme;
 mod properties;
+mod scratch;
 mod settings;
 
 use std::collections::HashMap;

@@ -1,13 +1,14 @@
-//! `lus host test`: watches a host on a scratch disk while that disk moves between the daemons.
+//! `lus host test`: watches a host on a scratch disk while that disk moves between the daemons, and a path fails.
 //!
 //! ```text
-//!   scratch (create, map) ─► script (prompts, moves) ─► scratch (remove) ─► verdict ─► archive of `lus report`
+//!   scratch (create, map) ─► script (prompts, moves, failover) ─► verdict ─► archive of `lus report` ─► scratch (remove)
 //!                               └─ traffic ◄─ each daemon's record of the disk's commands
 //! ```
 //!
 //! The disk is changed only through the code of `lus lu create|move|rm` and `lus lun map|unmap`.
 
 mod commands;
+mod host_commands;
 mod scratch;
 mod script;
 mod traffic;
@@ -18,11 +19,11 @@ use std::time::Duration;
 
 use clap::Args;
 use lus_map::{Iqn, LuName};
-use lusd_ceph::Errno;
 use serde_json::json;
 
+use self::host_commands::System;
 use self::scratch::{Scratch, Subject};
-use self::script::{Evidence, Script};
+use self::script::Script;
 use self::verdict::{Item, Verdicts};
 use crate::cli::error::{Failure, Result};
 use crate::cli::options::Global;
@@ -34,17 +35,29 @@ use crate::status::report::{self, Execute, ReportFile};
 
 pub(super) const EXAMPLES: &str = "\
 Examples:
-    lus host test iqn.2026-11.com.example:store iqn.1991-05.com.microsoft:sql1 --restart
+    lus host test iqn.2026-11.com.example:store iqn.1991-05.com.microsoft:sql1 --failover --restart
+    lus host test iqn.2026-11.com.example:store iqn.1991-05.com.microsoft:sql1 --with-group
     lus host test iqn.2026-11.com.example:store iqn.1998-01.com.vmware:esx1 --require ats,unmap,xcopy
     lus host test iqn.2026-11.com.example:store iqn.1998-01.com.vmware:esx1 --cleanup
 
-The command maps a new scratch disk to the host, and asks you to write to it. It moves that disk to each daemon, removes it, \
-prints a result for each item, and writes an archive like that of lus report. Other disks and hosts are not affected.
+The command maps a new scratch disk to the host, and asks you to write to it. It moves that disk to each daemon, and \
+silences the path in use. Then it writes an archive like that of lus report, removes the disk, and prints a result for each item.
+
+A silent path also pauses the host's other disks of this target. If there are any, that step needs --failover.
 
 It exits with 5 (EIO) if an item fails, and with 61 (ENODATA) if a required item was not seen. If standard input is empty, it \
 asks nothing: it begins when the host writes, and ends when the host stops.
 
-Ctrl-C removes the scratch disk. After a kill, the next test of that host removes it, and so does --cleanup.";
+The command asks before it removes a disk that the host has used, also after an error or Ctrl-C. If nobody answers and the \
+host still writes, the disk stays, as after a kill. --cleanup removes it, and so does the next test once the writes have stopped.";
+
+/// The least default limit for a failover. Linux takes 10 s with the manual's settings, whatever `--max-pause` demands of moves.
+const FAILOVER_MIN_S: u16 = 15;
+/// The longest failover that can be waited for, in seconds. It is shorter than [`lus_map::host_test::SILENCE_MAX`].
+const FAILOVER_MAX_S: u16 = 600;
+/// The default limit for Windows, which may notice a silent path only by its disk timeout. With the manual's settings that
+/// takes 65 s, 15 s for the initiator's own timeout, and 15 s of `LinkDownTime`.
+const WINDOWS_FAILOVER_S: u16 = 100;
 
 /// Arguments of `lus host test`.
 #[derive(Debug, Args)]
@@ -70,6 +83,15 @@ pub(crate) struct TestArgs {
     /// After the moves, ask you to restart a daemon, if that is safe
     #[arg(long)]
     restart: bool,
+    /// Test failover although the host's other disks of this target pause too, and require it to pass
+    #[arg(long)]
+    failover: bool,
+    /// Map the scratch disk to the host's whole group, as for a cluster validation
+    #[arg(long)]
+    with_group: bool,
+    /// Longest failover that passes [default: --max-pause, but at least 15, or 100 for an initiator name of Windows]
+    #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u16).range(5..=i64::from(FAILOVER_MAX_S)))]
+    max_failover: Option<u16>,
     /// Longest pause of I/O that passes
     #[arg(long, value_name = "SECONDS", default_value_t = 30, value_parser = clap::value_parser!(u16).range(1..))]
     max_pause: u16,
@@ -82,7 +104,7 @@ pub(crate) struct TestArgs {
     /// Archive to create; it must not exist [default: lus-report-TIME.tar.gz]
     #[arg(long, value_name = "FILE")]
     report: Option<PathBuf>,
-    /// Only remove the scratch disk that a killed test of this host has left
+    /// Only remove the scratch disk that an earlier test of this host has left
     #[arg(long)]
     cleanup: bool,
 }
@@ -97,7 +119,7 @@ impl TestArgs {
         let subject = Subject { target: self.target.clone(), host: self.initiator.clone() };
         if self.cleanup {
             let session = Session::open(global).await?;
-            let removed = scratch::remove_leftover(&session, &subject).await;
+            let removed = scratch::remove_leftover(&session, &subject, true).await;
             session.close().await;
             return Ok(Reply::done(
                 removed?.unwrap_or_else(|| "no test of this host has left anything".into()),
@@ -105,17 +127,41 @@ impl TestArgs {
         }
         let file = ReportFile::new(self.report.as_deref())?;
         let session = Session::open(global).await?;
-        let observed = self.observe(&session, subject).await;
+        let reply = Box::pin(self.test(&session, subject, &file, global, execute)).await;
         session.close().await;
-        let (evidence, removal, mut interrupts) = observed?;
-        let verdicts = Verdicts::of(&evidence, &self.require, seconds(self.max_pause));
-        let mut json = verdicts.json(&evidence);
-        let written = tokio::select! {
-            biased;
-            () = interrupts.next() => Err(Failure::new(Errno::EINTR, "interrupted")),
-            written = file.write(global, execute, report::TIMEOUT, Some(("host_test", &json))) => written,
+        reply
+    }
+
+    fn failover_limit(&self) -> Duration {
+        let least = if System::of(&self.initiator) == Some(System::Windows) {
+            WINDOWS_FAILOVER_S
+        } else {
+            FAILOVER_MIN_S
         };
-        let note = match written {
+        seconds(self.max_failover.unwrap_or(self.max_pause.clamp(least, FAILOVER_MAX_S)))
+    }
+
+    async fn test(
+        &self,
+        session: &Session,
+        subject: Subject,
+        file: &ReportFile,
+        global: &Global,
+        execute: Execute,
+    ) -> Result<Reply> {
+        script::check_preconditions(session, &subject).await?;
+        // From here on a signal only ends the script. The report, and creating and removing the disk, run to their end.
+        let mut interrupts = Interrupts::catch();
+        if let Some(message) = scratch::remove_leftover(session, &subject, false).await? {
+            print_stderr(message);
+        }
+        let scratch = Scratch::create(session, subject, self).await?;
+        let (evidence, is_released) = Script::new(session, &scratch.disk, self).run(&mut interrupts).await;
+        let required: Vec<_> =
+            self.require.iter().copied().chain(self.failover.then_some(Item::Failover)).collect();
+        let verdicts = Verdicts::of(&evidence, &required, seconds(self.max_pause));
+        let mut json = verdicts.json(&evidence);
+        let note = match file.write(global, execute, report::TIMEOUT, Some(("host_test", &json))).await {
             Ok(archive) => {
                 json["report"] = archive.into_json()["file"].take();
                 format!("the report, for you to send in: {}", file.path().display())
@@ -125,38 +171,23 @@ impl TestArgs {
                 format!("no report was written: {}", failure.message)
             }
         };
+        let left = if is_released {
+            scratch.remove(session).await.err()
+        } else {
+            scratch.keep();
+            None
+        };
+        json["disk_remains"] = json!(!is_released || left.is_some());
         let reply = Reply::data(verdicts.plain(), json).note(note);
-        Ok(match removal.err().or_else(|| verdicts.failure()) {
+        let failure = match (evidence.ended_early, left) {
+            (Some(early), Some(left)) => {
+                Some(Failure::new(early.errno, format!("{}; {}", early.message, left.message)))
+            }
+            (early, left) => early.or(left).or_else(|| verdicts.failure()),
+        };
+        Ok(match failure {
             Some(failure) => reply.with_failure(failure),
             None => reply,
         })
-    }
-
-    /// Creates the scratch disk, watches the host, and removes the disk. Returns the result of that removal too.
-    async fn observe(
-        &self,
-        session: &Session,
-        subject: Subject,
-    ) -> Result<(Evidence, Result<()>, Interrupts)> {
-        script::check_preconditions(session, &subject).await?;
-        // From here on a signal only ends the script. Creating and removing the disk run to their end.
-        let mut interrupts = Interrupts::catch();
-        if let Some(message) = scratch::remove_leftover(session, &subject).await? {
-            print_stderr(message);
-        }
-        let scratch = Scratch::create(session, subject, self).await?;
-        let evidence = tokio::select! {
-            biased;
-            () = interrupts.next() => Err(Failure::new(Errno::EINTR, "the test was interrupted")),
-            evidence = Script::new(session, &scratch.disk, self).run() => evidence,
-        };
-        let removal = scratch.remove(session).await;
-        match (evidence, removal) {
-            (Ok(evidence), removal) => Ok((evidence, removal, interrupts)),
-            (Err(failure), Ok(())) => Err(failure),
-            (Err(failure), Err(left)) => {
-                Err(Failure::new(failure.errno, format!("{}; {}", failure.message, left.message)))
-            }
-        }
     }
 }

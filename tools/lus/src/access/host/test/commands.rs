@@ -11,6 +11,8 @@ const COMPARE_AND_WRITE: u8 = 0x89;
 const RESERVATION_CHANGES: [u8; 5] = [0x16, 0x17, 0x56, 0x57, 0x5f];
 /// The operation code and service action of REPORT TARGET PORT GROUPS.
 const REPORT_TARGET_PORT_GROUPS: (u8, u8) = (0xa3, 0x0a);
+/// The sense of a copy that has met an I/O error: THIRD PARTY DEVICE FAILURE.
+const COPY_IO_ERROR: [u8; 3] = [SenseKey::CopyAborted as u8, 0x0d, 0x01];
 
 /// The purpose of a command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -34,7 +36,7 @@ pub(super) enum Outcome {
     /// A temporary refusal, which hosts retry.
     Temporary,
     Conflict,
-    /// The command or one of its fields is not supported.
+    /// An optional command or one of its fields is not supported, or a copy was declined. Hosts have a fallback.
     Unsupported,
     /// The host gave the command up.
     Aborted,
@@ -61,13 +63,15 @@ pub(super) fn outcome(kind: CommandKind) -> Outcome {
     let Some(status) = kind.status else { return Outcome::Aborted };
     let has_key =
         |keys: &[SenseKey]| kind.sense.is_some_and(|[key, ..]| keys.iter().any(|it| *it as u8 == key));
+    let is_essential = opcode::is_read_or_write(&[kind.opcode]) || opcode::is_flush(&[kind.opcode]);
     match Status::from_code(status) {
         Some(Status::Good | Status::ConditionMet) => Outcome::Good,
         Some(Status::Busy | Status::TaskSetFull | Status::TaskAborted) => Outcome::Temporary,
         Some(Status::ReservationConflict) => Outcome::Conflict,
         _ if has_key(&[SenseKey::UnitAttention, SenseKey::Miscompare]) => Outcome::Answer,
         _ if has_key(&[SenseKey::NotReady, SenseKey::AbortedCommand]) => Outcome::Temporary,
-        _ if has_key(&[SenseKey::IllegalRequest]) => Outcome::Unsupported,
+        _ if has_key(&[SenseKey::IllegalRequest]) && !is_essential => Outcome::Unsupported,
+        _ if has_key(&[SenseKey::CopyAborted]) && kind.sense != Some(COPY_IO_ERROR) => Outcome::Unsupported,
         _ => Outcome::Error,
     }
 }
@@ -82,6 +86,17 @@ pub(super) fn is_good_write(kind: CommandKind) -> bool {
     let mut cdb = [0; 16];
     cdb[0] = kind.opcode;
     is_good_io(kind) && lusd_scsi::writes_medium(&cdb)
+}
+
+/// Returns true for a successful command that changes blocks, such as a write or a heartbeat of VMFS.
+pub(super) fn is_good_change(kind: CommandKind) -> bool {
+    let mut cdb = [0; 16];
+    (cdb[0], cdb[1]) = (kind.opcode, kind.action);
+    outcome(kind) == Outcome::Good && (lusd_scsi::writes_medium(&cdb) || purpose(kind) == Purpose::Xcopy)
+}
+
+pub(super) fn is_aborted_io(kind: CommandKind) -> bool {
+    purpose(kind) != Purpose::Other && outcome(kind) == Outcome::Aborted
 }
 
 /// Returns true if the host has asked which path is optimized.

@@ -7,23 +7,27 @@
 use std::time::Duration;
 
 use clap::Parser;
+use lus_map::change::group::{MapGroupLun, QuarantineContext};
 use lus_map::change::lun::{MapLun, UnmapLun};
-use lus_map::host_test::{IMAGE_PREFIX, is_scratch_name};
-use lus_map::{Backend, ImageSpec, Iqn, LuId, LuName, LusMap, change, command};
+use lus_map::host_test::{IMAGE_DIGITS, IMAGE_PREFIX, is_scratch_name};
+use lus_map::{Backend, GroupName, ImageSpec, Iqn, LuId, LuName, LusMap, change, command};
 use lusd_ceph::{Errno, Pool, ReadOp, Watch, WatchEvent, WriteOp};
 use tokio::task::JoinSet;
 
-use super::TestArgs;
+use super::{TestArgs, host_commands, script};
 use crate::access::lun::quarantine_logins;
 use crate::cli::error::{Failure, Result};
 use crate::cli::output::print_stderr;
 use crate::cluster::image;
 use crate::cluster::session::Session;
-use crate::lu::{Identity, LuCommand, Shape, remove_unmapped};
+use crate::lu::{Identity, LuCommand, Shape, remove_unmapped, wwn_of};
 
 /// The attributes of a claim.
 const NAME_XATTR: &str = "lu";
 const ID_XATTR: &str = "id";
+const IMAGE_ID_XATTR: &str = "image_id";
+const MAP_XATTR: &str = "map_created";
+const GROUP_XATTR: &str = "group";
 /// The acknowledgement of a running test.
 const RUNNING: &[u8] = b"running";
 /// How long a running test has to acknowledge a notify.
@@ -47,6 +51,9 @@ pub(super) struct Disk {
     pub(super) name: LuName,
     pub(super) id: LuId,
     pub(super) lun: u16,
+    pub(super) wwn: String,
+    /// Set if the host's whole group has the disk.
+    pub(super) group: Option<GroupName>,
 }
 
 /// The scratch disk of a running test.
@@ -63,6 +70,11 @@ struct Claim {
     image: ImageSpec,
     /// `None` until the LU is known to exist.
     id: Option<LuId>,
+    /// Version 0.7 has not recorded this.
+    image_id: Option<String>,
+    /// The creation time of the map, which a restore changes. Recorded together with `image_id`.
+    map_created: Option<u64>,
+    group: Option<GroupName>,
 }
 
 /// Parses the `--like` of `lus lu create`.
@@ -77,6 +89,17 @@ impl Subject {
         format!("host_test.{}/{}", self.target, self.host)
     }
 
+    fn cleanup(&self) -> String {
+        command!("lus host test {} {} --cleanup", self.target, self.host)
+    }
+
+    fn group(&self, map: &LusMap) -> Result<GroupName> {
+        let group = map.host(&self.target, &self.host).and_then(|host| host.group.clone());
+        group.ok_or_else(|| {
+            Failure::not_found(format!("host {} is in no group; see lus host group add", self.host))
+        })
+    }
+
     fn busy(&self) -> Failure {
         Failure::new(Errno::EBUSY, format!("another test of host {} is running", self.host))
     }
@@ -85,14 +108,22 @@ impl Subject {
 impl Scratch {
     /// Creates a disk and maps it to the host. A failure leaves nothing, or says what it leaves.
     pub(super) async fn create(session: &Session, subject: Subject, args: &TestArgs) -> Result<Self> {
-        let (image, shape) = plan(&*session.map().await?, &subject, args)?;
+        let map = session.map().await?;
+        let (image, shape) = plan(&map, &subject, args)?;
+        let group = args.with_group.then(|| subject.group(&map)).transpose()?;
         let pool = session.cluster.pool(session.lus_pool(), None).await?;
-        let created = WriteOp::new().create(true).setxattr(NAME_XATTR, image.to_string());
+        let mut created = WriteOp::new().create(true).setxattr(NAME_XATTR, image.to_string());
+        if let Some(group) = &group {
+            created = created.setxattr(GROUP_XATTR, group.to_string());
+        }
         match pool.write(&subject.object(), created).await {
             Err(error) if error.errno() == Errno::EEXIST => return Err(subject.busy()),
             written => written?,
         };
-        let (mut claim, mut responder) = (Claim { pool, subject, image, id: None }, JoinSet::new());
+        let (mut claim, mut responder) = (
+            Claim { pool, subject, image, id: None, image_id: None, map_created: None, group },
+            JoinSet::new(),
+        );
         match claim.provide(session, args, shape, &mut responder).await {
             Ok(disk) => Ok(Self { disk, claim, _responder: responder }),
             Err(mut failure) => {
@@ -108,16 +139,25 @@ impl Scratch {
     pub(super) async fn remove(self, session: &Session) -> Result<()> {
         let Disk { name, lun, subject, .. } = &self.disk;
         print_stderr(format_args!("removing {name} ..."));
+        let recovery = host_commands::recovery(&self.disk);
         if self.claim.remove(session).await? {
-            let (number, advice) = match subject.target.is_nqn() {
-                true => ("namespace ID", ""),
-                false => ("LUN", "; delete its device on the host"),
-            };
+            let number = if subject.target.is_nqn() { "namespace ID" } else { "LUN" };
             print_stderr(format_args!(
-                "removed {name}{advice}. Its {number} {lun} stays reserved until the host logs out"
+                "removed {name}. Its {number} {lun} stays reserved until the host logs out{recovery}"
             ));
+        } else if session.map().await?.lu(&self.disk.id).is_none() {
+            print_stderr(format_args!("{name} was already gone{recovery}"));
         }
         Ok(())
+    }
+
+    /// Leaves the disk and its claim, and tells the user how to remove them.
+    pub(super) fn keep(self) {
+        let (name, detach, cleanup) =
+            (&self.disk.name, host_commands::detach(&self.disk), self.disk.subject.cleanup());
+        print_stderr(format_args!(
+            "keeping {name}, because the host still writes to it.\nStop the load. Unmount the disk.\n{detach}Then run: {cleanup}"
+        ));
     }
 }
 
@@ -133,17 +173,26 @@ fn plan(map: &LusMap, subject: &Subject, args: &TestArgs) -> Result<(ImageSpec, 
         (None, _) => ("rbd", ""),
     };
     let (_, random) = uuid::Uuid::new_v4().as_u64_pair();
-    let image = ImageSpec::new(pool, namespace, &format!("{IMAGE_PREFIX}{:012x}", random % (1 << 48)));
+    let image = ImageSpec::new(
+        pool,
+        namespace,
+        &format!("{IMAGE_PREFIX}{:0IMAGE_DIGITS$x}", random % (1 << (4 * IMAGE_DIGITS))),
+    );
     let words = ["lus".to_owned()].into_iter().chain(like.map(|like| format!("--like={like}")));
     let shape = Like::try_parse_from(words).map_err(|error| Failure::invalid(error.to_string()))?.shape;
     Ok((image.map_err(|error| Failure::invalid(error.to_string()))?, shape))
 }
 
-/// Removes what a killed test of the host has left. Returns a message if there was anything.
+/// Removes what an earlier test of the host has left. Returns a message if there was anything.
 ///
 /// # Errors
-/// EBUSY if that test still runs, or if its disk has been put to another use.
-pub(super) async fn remove_leftover(session: &Session, subject: &Subject) -> Result<Option<String>> {
+/// EBUSY if that test still runs, or if its disk has been put to another use. Unless the user has asked for the
+/// removal (`is_requested`), also if a host still writes to the disk.
+pub(super) async fn remove_leftover(
+    session: &Session,
+    subject: &Subject,
+    is_requested: bool,
+) -> Result<Option<String>> {
     let (pool, object) = (session.cluster.pool(session.lus_pool(), None).await?, subject.object());
     let found = async {
         let xattrs = pool.read(&object, ReadOp::new().xattrs()).await?.xattrs;
@@ -167,9 +216,30 @@ pub(super) async fn remove_leftover(session: &Session, subject: &Subject) -> Res
             format!("the record of a test is damaged; remove it: {remove}"),
         ));
     };
-    let claim = Claim { pool, subject: subject.clone(), image, id };
+    let (map, group) = (session.map().await?, text(GROUP_XATTR).and_then(|name| name.parse().ok()));
+    let claim = Claim {
+        pool,
+        subject: subject.clone(),
+        image,
+        id,
+        image_id: text(IMAGE_ID_XATTR),
+        map_created: text(MAP_XATTR).and_then(|time| time.parse().ok()),
+        group,
+    };
+    let disk = claim.disk(&map);
+    if let Some(disk) = disk.as_ref().filter(|_| !is_requested)
+        && script::is_in_use(session, disk.id).await?
+    {
+        let why = format!(
+            "a host still writes to {}, the disk of an earlier test; unmount it, then run: {}",
+            disk.name,
+            subject.cleanup()
+        );
+        return Err(Failure::new(Errno::EBUSY, why));
+    }
+    let recovery = disk.as_ref().map(host_commands::recovery).unwrap_or_default();
     Ok(Some(match claim.remove(session).await? {
-        true => format!("removed {}, which an earlier test had left", claim.image),
+        true => format!("removed {}, which an earlier test had left{recovery}", claim.image),
         false => format!("the disk {} of an earlier test was already gone", claim.image),
     }))
 }
@@ -178,6 +248,15 @@ impl Claim {
     /// A write that fails if the claim is now another test's.
     fn guarded(&self) -> WriteOp {
         WriteOp::new().assert_exists().cmpxattr_eq(NAME_XATTR, self.image.to_string())
+    }
+
+    /// Returns the claimed disk, if it is mapped.
+    fn disk(&self, map: &LusMap) -> Option<Disk> {
+        let name = LuName::Rbd(self.image.clone());
+        let lu = map.lu_by_current_name(&name).filter(|lu| Some(lu.id) == self.id)?;
+        let lun = map.luns(&self.subject.target).find(|it| it.lu == lu.id)?.lun.number();
+        let wwn = wwn_of(&lu.id, lu.wwn.as_ref());
+        Some(Disk { subject: self.subject.clone(), name, id: lu.id, lun, wwn, group: self.group.clone() })
     }
 
     async fn provide(
@@ -193,22 +272,37 @@ impl Claim {
         let create =
             LuCommand::Create { lu: name.clone(), size: args.size, identity: Identity::default(), shape };
         create.run(session).await?;
-        let id = session.map().await?.lu_by_current_name(&name).ok_or_else(|| gone(&name))?.id;
-        self.id = Some(id);
-        self.pool.write(&object, self.guarded().setxattr(ID_XATTR, id.to_string())).await?;
-        let Subject { target, host } = self.subject.clone();
-        let logins = quarantine_logins(session, &target).await?;
-        let request = MapLun {
-            target,
-            lu: name.clone(),
-            lun: None,
-            host: Some(host),
-            deleted: false,
-            read_only: false,
+        let map = session.map().await?;
+        let lu = map.lu_by_current_name(&name).ok_or_else(|| gone(&name))?;
+        let Backend::Rbd { image_id, .. } = &lu.backend else { return Err(gone(&name)) };
+        let created = map.meta().created.0;
+        (self.id, self.image_id, self.map_created) = (Some(lu.id), Some(image_id.clone()), Some(created));
+        let ids =
+            self.guarded().setxattr(ID_XATTR, lu.id.to_string()).setxattr(IMAGE_ID_XATTR, image_id.clone());
+        self.pool.write(&object, ids.setxattr(MAP_XATTR, created.to_string())).await?;
+        let (Subject { target, host }, lu) = (self.subject.clone(), name.clone());
+        let logins = &quarantine_logins(session, &target).await?;
+        let mapped = match self.group.clone() {
+            Some(group) => {
+                let request = MapGroupLun { target, group, lu, lun: None, read_only: false };
+                session
+                    .change(|map, origin| {
+                        change::group::map_lun(
+                            map,
+                            origin,
+                            &request,
+                            QuarantineContext { logins, deleted: false },
+                        )
+                    })
+                    .await?
+            }
+            None => {
+                let request =
+                    MapLun { target, lu, lun: None, host: Some(host), deleted: false, read_only: false };
+                session.change(|map, origin| change::lun::map(map, origin, &request, logins)).await?
+            }
         };
-        let map = session.change(|map, origin| change::lun::map(map, origin, &request, &logins)).await?.map;
-        let lun = map.luns(&request.target).find(|it| it.lu == id).ok_or_else(|| gone(&name))?.lun.number();
-        Ok(Disk { subject: self.subject.clone(), name, id, lun })
+        self.disk(&mapped.map).ok_or_else(|| gone(&name))
     }
 
     /// Removes the disk and then the claim. Returns false if there was no disk.
@@ -221,7 +315,7 @@ impl Claim {
             }
         };
         removed.await.map_err(|failure: Failure| {
-            let again = command!("lus host test {} {} --cleanup", self.subject.target, self.subject.host);
+            let again = self.subject.cleanup();
             let (image, why) = (&self.image, failure.message);
             Failure::new(
                 failure.errno,
@@ -235,17 +329,35 @@ impl Claim {
         let lu = match (map.lu_by_current_name(&name), self.id) {
             (Some(lu), id) if id.is_none_or(|id| id == lu.id) => lu,
             (None, None) => return self.remove_unregistered_image(session).await,
+            // A restore drops the disk from the map, and leaves its image.
+            (None, Some(id))
+                if self.image_id.is_some()
+                    && map.lu(&id).is_none()
+                    && self.map_created != Some(map.meta().created.0) =>
+            {
+                return self.remove_unregistered_image(session).await;
+            }
             // An administrator has removed or renamed the disk. A disk or image that has the name now is not the test's.
             _ => return Ok(false),
         };
         let Subject { target, host } = &self.subject;
-        let (own, others): (Vec<_>, Vec<_>) = (map.all_luns().filter(|it| it.lu == lu.id))
-            .partition(|it| it.target == *target && it.host.as_ref() == Some(host) && it.group.is_none());
+        let (own, others): (Vec<_>, Vec<_>) = (map.all_luns().filter(|it| it.lu == lu.id)).partition(|it| {
+            it.target == *target
+                && it.group == self.group
+                && (it.group.is_some() || it.host.as_ref() == Some(host))
+        });
         if !others.is_empty() {
             let why = "it has been mapped to other hosts; unmap it, or keep it with lus lu rename";
             return Err(Failure::new(Errno::EBUSY, why));
         }
-        if !own.is_empty() {
+        let group = self.group.as_ref().and_then(|group| map.group(target, group));
+        if let Some(group) = group.filter(|group| group.luns.iter().any(|it| it.lu == lu.id)) {
+            session
+                .change(|map, origin| {
+                    change::group::unmap_lun(map, origin, (target, &group.name), &name, None)
+                })
+                .await?;
+        } else if !own.is_empty() {
             let request =
                 UnmapLun { target: target.clone(), lu: name.clone(), lun: None, host: Some(host.clone()) };
             session.change(|map, origin| change::lun::unmap(map, origin, &request)).await?;
@@ -253,11 +365,12 @@ impl Claim {
         Box::pin(remove_unmapped(session, &name)).await.map(|_| true)
     }
 
-    /// Removes the image of a test that ended before the image became an LU.
+    /// Removes the test's image if it is not an LU yet, or no longer.
     async fn remove_unregistered_image(&self, session: &Session) -> Result<bool> {
         let removed = async {
             let pool = image::pool(&session.cluster, &self.image).await?;
-            if pool.image_id(self.image.image()).await?.is_none() {
+            let found = pool.image_id(self.image.image()).await?;
+            if found.is_none() || (self.image_id.is_some() && found != self.image_id) {
                 return Ok(false);
             }
             pool.remove_image(self.image.image(), |_, _| {}).await?;

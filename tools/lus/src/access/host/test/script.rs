@@ -1,30 +1,36 @@
 //! The steps of a test: the prompts, the moves, and the polling of the daemons meanwhile.
 
+mod failover;
+mod release;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io::{self, BufRead, IsTerminal, Read};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use lus_map::host_test::CommandKind;
+use lus_map::host_test::{CommandKind, SilenceRequest};
 use lus_map::request::Request;
-use lus_map::{DaemonId, DaemonInstance, LuId, LusMap, Refusal, change, command};
+use lus_map::{DaemonId, DaemonInstance, Iqn, LuId, LusMap, Refusal, change, command};
 use lusd_ceph::Errno;
 use serde::Serialize;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 
+use self::failover::Silence;
+pub(super) use self::failover::{Failover, Tested, Untested};
+pub(super) use self::release::is_in_use;
 use super::scratch::{Disk, Subject, gone};
 use super::traffic::{Sample, Split, Traffic};
 use super::{TestArgs, commands, seconds};
 use crate::access::target::no_such_target;
 use crate::cli::error::{Failure, Result};
 use crate::cli::output::print_stderr;
+use crate::cli::signal::Interrupts;
 use crate::cluster::daemons;
 use crate::cluster::session::Session;
 use crate::cluster::state::State;
 use crate::daemons::daemon::stop;
-use crate::lu::wwn_of;
 
 /// Interval between requests for the daemons' records.
 const POLL: Duration = Duration::from_secs(1);
@@ -34,7 +40,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 const NOTICE_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a daemon has to take the disk, or to come back from its restart.
 const DAEMON_TIMEOUT: Duration = Duration::from_secs(120);
-/// The load has begun when this many of the last [`RECENT_POLLS`] have found new writes. It has ended when none has.
+/// The load has begun when this many of the last [`RECENT_POLLS`] have found new writes.
 const STEADY_POLLS: usize = 3;
 const RECENT_POLLS: usize = 5;
 /// Lines from a terminal are discarded before a prompt, until none has arrived for this long.
@@ -55,6 +61,32 @@ pub(super) struct Evidence {
     pub(super) omitted_commands: u64,
     /// The user's answer, if any.
     pub(super) checksums_match: Option<bool>,
+    pub(super) failover: Tested<Failover>,
+    /// The paths of the other hosts that have the disk.
+    pub(super) members: BTreeMap<String, Paths>,
+    /// Whether a host has aborted I/O before the last prompt.
+    pub(super) has_aborted_under_load: bool,
+    /// The error or signal that has cut the test short.
+    pub(super) ended_early: Option<Failure>,
+}
+
+impl Evidence {
+    pub(super) fn new(disk: Disk) -> Self {
+        Self {
+            disk,
+            paths: Paths::default(),
+            moves: Vec::new(),
+            longest_pause_ms: None,
+            restarted: None,
+            commands: BTreeMap::new(),
+            omitted_commands: 0,
+            checksums_match: None,
+            failover: Err(Untested::Disturbed),
+            members: BTreeMap::new(),
+            has_aborted_under_load: false,
+            ended_early: None,
+        }
+    }
 }
 
 /// The sessions or controllers of the host.
@@ -93,7 +125,7 @@ pub(super) async fn check_preconditions(session: &Session, Subject { target, hos
     if !map.daemons().any(DaemonInstance::is_eligible) {
         return Err(Failure::new(Errno::EHOSTDOWN, "no daemon is up and in"));
     }
-    let replies = daemons::broadcast(session, &request(LuId(uuid::Uuid::nil()))).await?;
+    let replies = daemons::broadcast(session, &request(LuId(uuid::Uuid::nil()), None)).await?;
     let has_answered =
         |daemon: &&DaemonInstance| replies.responses.iter().any(|it| it.is_from(&daemon.key()));
     match map.daemons().filter(|daemon| daemon.state.is_up()).find(|daemon| !has_answered(daemon)) {
@@ -105,8 +137,12 @@ pub(super) async fn check_preconditions(session: &Session, Subject { target, hos
     }
 }
 
-fn request(lu: LuId) -> Request {
-    Request::ScratchDisk { lu: lu.to_string(), silence: None }
+fn interrupted() -> Failure {
+    Failure::new(Errno::EINTR, "the test was interrupted")
+}
+
+fn request(lu: LuId, silence: Option<SilenceRequest>) -> Request {
+    Request::ScratchDisk { lu: lu.to_string(), silence }
 }
 
 /// Returns the lines of standard input. The thread blocks in a read that cannot be cancelled, until the process exits.
@@ -136,53 +172,99 @@ pub(super) struct Script<'a> {
     sample: Sample,
     /// The number of successful writes at each of the last polls.
     writes: VecDeque<u64>,
+    /// The number of commands that have changed the disk, and the last poll that has found more.
+    changes: u64,
+    last_change: Option<Instant>,
+    is_mapped: bool,
+    /// True if a daemon that cannot silence a path has answered the last poll.
+    has_old_daemon: bool,
+    silence: Option<Silence>,
+    seen: Evidence,
 }
 
 impl<'a> Script<'a> {
     pub(super) fn new(session: &'a Session, disk: &'a Disk, args: &'a TestArgs) -> Self {
         let (start, traffic, sample) = (Instant::now(), Traffic::default(), Sample::default());
         let (answers, writes) = (read_answers(), VecDeque::new());
-        Self { session, disk, args, answers, start, last_notice: start, traffic, sample, writes }
+        Self {
+            session,
+            disk,
+            args,
+            answers,
+            start,
+            last_notice: start,
+            traffic,
+            sample,
+            writes,
+            changes: 0,
+            last_change: None,
+            is_mapped: true,
+            has_old_daemon: false,
+            silence: None,
+            seen: Evidence::new(disk.clone()),
+        }
     }
 
-    pub(super) async fn run(mut self) -> Result<Evidence> {
-        let (mut moves, mut longest_pause_ms, mut restarted) = (Vec::new(), None, None);
+    /// Returns the evidence, however the test ends, and whether the disk may be removed.
+    pub(super) async fn run(mut self, interrupts: &mut Interrupts) -> (Evidence, bool) {
+        self.seen.ended_early = tokio::select! {
+            biased;
+            () = interrupts.next() => Some(interrupted()),
+            result = self.steps() => result.err(),
+        };
+        self.end_silence().await;
+        self.seen.has_aborted_under_load = self.traffic.commands().into_keys().any(commands::is_aborted_io);
+        let is_released = self.release(interrupts).await;
+        (
+            Evidence {
+                commands: self.traffic.commands(),
+                omitted_commands: self.traffic.omitted(),
+                ..self.seen
+            },
+            is_released,
+        )
+    }
+
+    async fn steps(&mut self) -> Result<()> {
         let has_load = self.wait_for_load().await?;
+        self.note_paths().await?;
         let daemons = if has_load { self.itinerary().await? } else { Vec::new() };
-        if let [_, .., last] = &daemons[..] {
-            let (from_ms, before) = (self.sample.at_ms, self.paths().await?);
-            for (number, daemon) in (1..).zip(&daemons) {
-                print_stderr(format_args!("move {number} of {}: to lus.{daemon} ...", daemons.len()));
-                moves.push(self.move_to(daemon, before.daemons.contains(daemon)).await?);
-            }
-            if self.args.restart && self.offer_restart(last).await? {
-                print_stderr(format_args!("moving back to lus.{last} ..."));
-                // A floating portal stays with its new holder for a while.
-                let has_path = before.daemons.contains(last) && before.floating_portals.is_empty();
-                moves.push(self.move_to(last, has_path).await?);
-                restarted = Some(last.clone());
-            }
-            longest_pause_ms = Some(self.traffic.longest_pause_ms(from_ms, self.sample.at_ms));
+        let [_, .., last] = &daemons[..] else {
+            self.seen.failover = Err(if has_load { Untested::OnePath } else { Untested::NoLoad });
+            return Ok(());
+        };
+        let from_ms = self.sample.at_ms;
+        for (number, daemon) in (1..).zip(&daemons) {
+            print_stderr(format_args!("move {number} of {}: to lus.{daemon} ...", daemons.len()));
+            let moved = self.move_to(daemon, self.seen.paths.daemons.contains(daemon)).await?;
+            self.seen.moves.push(moved);
         }
-        let paths = self.paths().await?;
-        let checksums_match = if has_load { self.wait_for_end().await? } else { None };
-        Ok(Evidence {
-            disk: self.disk.clone(),
-            paths,
-            moves,
-            longest_pause_ms,
-            restarted,
-            commands: self.traffic.commands(),
-            omitted_commands: self.traffic.omitted(),
-            checksums_match,
-        })
+        if self.args.restart && self.offer_restart(last).await? {
+            print_stderr(format_args!("moving back to lus.{last} ..."));
+            // A floating portal stays with its new holder for a while.
+            let has_path =
+                self.seen.paths.daemons.contains(last) && self.seen.paths.floating_portals.is_empty();
+            let moved = self.move_to(last, has_path).await?;
+            self.seen.moves.push(moved);
+            self.seen.restarted = Some(last.clone());
+        }
+        self.seen.longest_pause_ms = Some(self.traffic.longest_pause_ms(from_ms, self.sample.at_ms));
+        self.note_paths().await?;
+        self.seen.failover = self.try_failover().await?;
+        Ok(())
     }
 
     /// Fetches the daemons' records, and returns the current map.
     async fn poll(&mut self) -> Result<Arc<LusMap>> {
         let sent_ms = self.start.elapsed().as_millis() as u64;
-        for response in self.session.store().request(&request(self.disk.id), RESPONSE_TIMEOUT).await? {
+        let request = request(self.disk.id, self.silence.as_ref().map(|it| it.request.clone()));
+        self.has_old_daemon = false;
+        for response in self.session.store().request(&request, RESPONSE_TIMEOUT).await? {
             if let Some(report) = response.scratch_disk {
+                self.has_old_daemon |= !report.can_silence;
+                if let (Some(silence), Some(report)) = (&mut self.silence, report.silence) {
+                    silence.add(&response.daemon, sent_ms, report);
+                }
                 self.traffic.add(response.daemon, response.up_from, sent_ms, report);
             }
         }
@@ -190,9 +272,14 @@ impl<'a> Script<'a> {
         let writes = self.traffic.commands().into_iter().filter(|(kind, _)| commands::is_good_write(*kind));
         self.writes.push_front(writes.map(|(_, count)| count).sum());
         self.writes.truncate(RECENT_POLLS + 1);
+        let changes = self.traffic.commands().into_iter().filter(|(kind, _)| commands::is_good_change(*kind));
+        let changes: u64 = changes.map(|(_, count)| count).sum();
+        if changes > std::mem::replace(&mut self.changes, changes) {
+            self.last_change = Some(Instant::now());
+        }
         let map = self.session.map().await?;
-        let is_mapped = map.luns(&self.disk.subject.target).any(|it| it.lu == self.disk.id);
-        if is_mapped { Ok(map) } else { Err(gone(&self.disk.name)) }
+        self.is_mapped = map.luns(&self.disk.subject.target).any(|it| it.lu == self.disk.id);
+        if self.is_mapped { Ok(map) } else { Err(gone(&self.disk.name)) }
     }
 
     /// Polls after a pause, and says from time to time that the test is waiting for `what`.
@@ -209,8 +296,8 @@ impl<'a> Script<'a> {
         Ok(map)
     }
 
-    /// Polls until the user answers. Returns `None` at the end of the input.
-    async fn ask(&mut self, prompt: &str) -> Result<Option<String>> {
+    /// Polls until the user answers. Returns `None` at the end of the input, or if the disk is gone.
+    async fn ask(&mut self, prompt: &str) -> Option<String> {
         // A key that was pressed during the moves must not remove a disk that the host still uses.
         while io::stdin().is_terminal()
             && matches!(timeout(TYPE_AHEAD, self.answers.recv()).await, Ok(Some(_)))
@@ -218,10 +305,14 @@ impl<'a> Script<'a> {
         print_stderr(prompt);
         loop {
             let answer = timeout(POLL, self.answers.recv()).await;
-            self.poll().await?;
+            // Any other error must not end a prompt that protects the host.
+            if self.poll().await.is_err() && !self.is_mapped {
+                self.seen.ended_early.get_or_insert_with(|| gone(&self.disk.name));
+                return None;
+            }
             if let Ok(answer) = answer {
                 self.last_notice = Instant::now();
-                return Ok(answer);
+                return answer;
             }
         }
     }
@@ -232,25 +323,26 @@ impl<'a> Script<'a> {
 
     /// Returns false if the host does not begin to write in time.
     async fn wait_for_load(&mut self) -> Result<bool> {
-        let (map, Disk { name, lun, id, subject }) = (self.poll().await?, self.disk);
+        let (map, Disk { name, lun, id, subject, wwn, .. }) = (self.poll().await?, self.disk);
         let (lu, size) = (map.lu(id).ok_or_else(|| gone(name))?, self.args.size);
         let identity = match subject.target.is_nqn() {
             true => format!("namespace {lun}, {size}, UUID {}", lu.namespace_uuid()),
-            false => format!(
-                "LUN {lun}, {size}, WWN {}\n  serial number {}",
-                wwn_of(id, lu.wwn.as_ref()),
-                lu.serial
-            ),
+            false => format!("LUN {lun}, {size}, WWN {wwn}\n  serial number {}", lu.serial),
+        };
+        let notice = if self.lacks_consent(&map) {
+            "Failover will not be tested: the host has other disks here. See --failover.\n\n"
+        } else {
+            ""
         };
         self.ask(&format!(
-            "created the scratch disk {name}:\n  {identity}\n\n\
+            "created the scratch disk {name}:\n  {identity}\n\n{notice}\
              On the host:\n  \
              1. Rescan, and format that disk and no other.\n  \
              2. Copy some files to it, and note their checksums.\n  \
              3. Start a load that writes to it without a break.\n\
              Press Enter when the load runs."
         ))
-        .await?;
+        .await;
         let deadline = Instant::now() + seconds(self.args.wait);
         while self.polls_with_writes() < STEADY_POLLS {
             if Instant::now() >= deadline {
@@ -330,7 +422,7 @@ impl<'a> Script<'a> {
             "\nlus.{daemon} is ok to stop. Restart it on its node, for example with:\n  {restart}\n\
              Its other disks move too. Press Enter afterwards, or now to skip this step."
         );
-        self.ask(&prompt).await?;
+        self.ask(&prompt).await;
         let deadline = Instant::now() + DAEMON_TIMEOUT;
         loop {
             match self.wait("the daemon to start").await?.daemon(daemon).filter(|it| it.is_eligible()) {
@@ -343,8 +435,26 @@ impl<'a> Script<'a> {
         }
     }
 
+    async fn note_paths(&mut self) -> Result<()> {
+        let (map, Disk { subject, group, .. }) = (self.session.map().await?, self.disk);
+        self.seen.paths = self.paths().await?;
+        for member in group
+            .iter()
+            .flat_map(|group| map.members(&subject.target, group))
+            .filter(|it| it.initiator != subject.host)
+        {
+            let paths = self.paths_of(&member.initiator).await?;
+            self.seen.members.insert(member.initiator.to_string(), paths);
+        }
+        Ok(())
+    }
+
     async fn paths(&self) -> Result<Paths> {
-        let Subject { target, host } = &self.disk.subject;
+        self.paths_of(&self.disk.subject.host).await
+    }
+
+    async fn paths_of(&self, host: &Iqn) -> Result<Paths> {
+        let target = &self.disk.subject.target;
         let logins = self.session.logins_and_sessions(std::slice::from_ref(target)).await?;
         let map = self.session.map().await?;
         let found = logins.paths(&map, target).remove(host.as_str()).unwrap_or_default();
@@ -357,28 +467,5 @@ impl<'a> Script<'a> {
             floating_portals: found.floating.clone(),
             daemons,
         })
-    }
-
-    /// Waits until the host has finished with the disk. Returns whether the user has found the data intact.
-    async fn wait_for_end(&mut self) -> Result<Option<bool>> {
-        let mut prompt = "\nOn the host:\n  \
-            4. Stop the load.\n  \
-            5. Try what else the host will do: trim, clone a VM, validate a cluster.\n  \
-            6. Mount the disk anew, and compare the checksums.\n  \
-            7. Unmount the disk. It is removed after your answer.\n\
-            Do the checksums match? Answer yes or no, or just press Enter.";
-        while let Some(answer) = self.ask(prompt).await? {
-            match answer.as_str() {
-                "y" | "yes" => return Ok(Some(true)),
-                "n" | "no" => return Ok(Some(false)),
-                "" => return Ok(None),
-                _ => prompt = "Answer yes or no, or just press Enter.",
-            }
-        }
-        let deadline = Instant::now() + seconds(self.args.settle);
-        while self.polls_with_writes() > 0 && Instant::now() < deadline {
-            self.wait("the load to stop").await?;
-        }
-        Ok(None)
     }
 }

@@ -1,5 +1,6 @@
 //! Judges the evidence of a test, and formats the result.
 
+mod failover;
 #[cfg(test)]
 mod tests;
 
@@ -21,6 +22,7 @@ use crate::cli::output::{count, first_few, wrap};
 const WIDTH: usize = 80;
 const SEND_REPORT: &str = "see lus health detail, and send the report in";
 const KEEP_WRITING: &str = "repeat the test with a load that writes without a break";
+const REPEAT: &str = "see lus events, and repeat the test";
 const ADD_DAEMON: &str = "start a second daemon, and repeat the test";
 
 /// The items that get a verdict. Those that `--require` cannot name are always required.
@@ -40,6 +42,7 @@ pub(super) enum Item {
     #[value(skip)]
     RefusedCommands,
     Data,
+    Failover,
 }
 
 impl Item {
@@ -54,6 +57,7 @@ impl Item {
             Self::Reservations => "reservations",
             Self::RefusedCommands => "refused commands",
             Self::Data => "data",
+            Self::Failover => "failover",
         }
     }
 }
@@ -106,7 +110,10 @@ struct Verdict {
 
 /// The verdicts of all items.
 #[derive(Debug)]
-pub(super) struct Verdicts(Vec<Verdict>);
+pub(super) struct Verdicts {
+    items: Vec<Verdict>,
+    has_ended_early: bool,
+}
 
 impl Verdicts {
     pub(super) fn of(seen: &Evidence, required: &[Item], max_pause: Duration) -> Self {
@@ -114,24 +121,26 @@ impl Verdicts {
             (Item::Paths, paths(seen)),
             (Item::OptimizedPath, optimized_path(seen)),
             (Item::LongestPause, longest_pause(seen, max_pause)),
-            (Item::Ats, ats(seen)),
-            (Item::Unmap, unmap(seen)),
-            (Item::Xcopy, xcopy(seen)),
-            (Item::Reservations, reservations(seen)),
+            (Item::Ats, ats(seen, required.contains(&Item::Ats))),
+            (Item::Unmap, unmap(seen, required.contains(&Item::Unmap))),
+            (Item::Xcopy, xcopy(seen, required.contains(&Item::Xcopy))),
+            (Item::Reservations, reservations(seen, required.contains(&Item::Reservations))),
             (Item::RefusedCommands, refused_commands(seen)),
             (Item::Data, data(seen)),
+            (Item::Failover, failover::judge(seen)),
         ];
         let verdict = |(item, finding): (Item, Finding)| {
             let required = item.to_possible_value().is_none() || required.contains(&item);
             Verdict { item, required, finding }
         };
-        Self(findings.map(verdict).into())
+        Self { items: findings.map(verdict).into(), has_ended_early: seen.ended_early.is_some() }
     }
 
     /// The error with which the command ends, unless the host has passed.
     pub(super) fn failure(&self) -> Option<Failure> {
         let items = |is_wanted: fn(&Verdict) -> bool| {
-            let labels: Vec<_> = self.0.iter().filter(|it| is_wanted(it)).map(|it| it.item.label()).collect();
+            let labels: Vec<_> =
+                self.items.iter().filter(|it| is_wanted(it)).map(|it| it.item.label()).collect();
             (!labels.is_empty()).then(|| labels.join(", "))
         };
         if let Some(failed) = items(|it| it.finding.verdict == Grade::Fail) {
@@ -143,6 +152,7 @@ impl Verdicts {
 
     fn result(&self) -> &'static str {
         match self.failure() {
+            None if self.has_ended_early => "incomplete",
             None => "pass",
             Some(failure) if failure.errno == Errno::ENODATA => "incomplete",
             Some(_) => "fail",
@@ -151,14 +161,14 @@ impl Verdicts {
 
     pub(super) fn plain(&self) -> String {
         let mut text = String::new();
-        for Verdict { item, finding, .. } in &self.0 {
+        for Verdict { item, finding, .. } in &self.items {
             let head = format!("{:<18}{:<10}", item.label(), finding.verdict.label());
             text += &wrap(&head, &finding.detail, WIDTH);
             if let Some(remedy) = finding.remedy {
                 text += &wrap(&" ".repeat(head.len()), &format!("remedy: {remedy}"), WIDTH);
             }
         }
-        let unseen = self.0.iter().filter(|it| it.finding.verdict == Grade::NotSeen).count();
+        let unseen = self.items.iter().filter(|it| it.finding.verdict == Grade::NotSeen).count();
         let unproven =
             if unseen > 0 { format!(" ({} not seen)", count(unseen, "item")) } else { String::new() };
         text + &format!("\nresult: {}{unproven}\n", self.result())
@@ -172,12 +182,16 @@ impl Verdicts {
             "lu": seen.disk.name.to_string(),
             "lun": seen.disk.lun,
             "result": self.result(),
-            "verdicts": self.0,
+            "verdicts": self.items,
             "paths": seen.paths,
             "moves": seen.moves,
             "restarted": seen.restarted,
             "longest_pause_ms": seen.longest_pause_ms,
             "commands": seen.commands.iter().map(command).collect::<Value>(),
+            "failover": seen.failover.as_ref().ok(),
+            "group": seen.disk.group,
+            "members": seen.members,
+            "ended_early": seen.ended_early.as_ref().map(|failure| &failure.message),
         })
     }
 }
@@ -214,6 +228,9 @@ fn daemons<'a>(ids: impl IntoIterator<Item = &'a DaemonId>) -> String {
 
 fn paths(seen: &Evidence) -> Finding {
     let paths = &seen.paths;
+    if paths.daemons.is_empty() && seen.ended_early.is_some() {
+        return without_moves(seen);
+    }
     if paths.daemons.is_empty() {
         let remedy = "connect the host; lus host ls --all shows why a login was refused";
         return Grade::Fail.with_remedy("the host is not connected", remedy);
@@ -225,6 +242,15 @@ fn paths(seen: &Evidence) -> Finding {
         detail += &format!(", but not to {}", daemons(&paths.unreached));
     }
     if paths.is_redundant {
+        let exposed: Vec<_> =
+            seen.members.iter().filter(|(_, it)| !it.is_redundant).map(|(name, _)| name.clone()).collect();
+        if !exposed.is_empty() {
+            let detail = format!(
+                "{detail}; hosts of its group without a second path: {}",
+                first_few(exposed.into_iter())
+            );
+            return Grade::Fail.with_remedy(detail, "connect each host of the group as its guide says");
+        }
         return Grade::Pass.because(detail);
     }
     let remedy = match () {
@@ -241,13 +267,14 @@ fn paths(seen: &Evidence) -> Finding {
 /// The finding for an item that needs moves under load, if there were none.
 fn without_moves(seen: &Evidence) -> Finding {
     match seen.has_one_daemon() {
+        _ if seen.ended_early.is_some() => Grade::NotSeen.with_remedy("the test has ended early", REPEAT),
         true => Grade::NotSeen.with_remedy("the disk has no daemon to move to", ADD_DAEMON),
         false => Grade::NotSeen.with_remedy("the host has not written steadily", KEEP_WRITING),
     }
 }
 
 fn optimized_path(seen: &Evidence) -> Finding {
-    if seen.moves.is_empty() {
+    if seen.longest_pause_ms.is_none() {
         return without_moves(seen);
     }
     let judged: Vec<&Move> = seen.moves.iter().filter(|it| it.has_path).collect();
@@ -298,54 +325,60 @@ fn longest_pause(seen: &Evidence, max_pause: Duration) -> Finding {
 }
 
 /// Judges the commands of one purpose. `how` tells the user how to make the host send them.
-fn feature(seen: &Evidence, wanted: Purpose, how: &'static str) -> Finding {
-    let has_failed = |purpose: Purpose, outcome: Outcome| {
-        purpose == wanted && matches!(outcome, Outcome::Unsupported | Outcome::Error)
-    };
+fn feature(seen: &Evidence, wanted: Purpose, is_required: bool, how: &'static str) -> Finding {
+    let has_failed = |purpose: Purpose, outcome: Outcome| purpose == wanted && outcome == Outcome::Error;
     if let Some(failed) = seen.list(has_failed) {
         return Grade::Fail.with_remedy(failed, SEND_REPORT);
     }
+    let declined = seen.list(|purpose, outcome| purpose == wanted && outcome == Outcome::Unsupported);
+    let declined = declined.map(|list| format!("; declined: {list}")).unwrap_or_default();
     match seen.number(|kind| commands::purpose(kind) == wanted && commands::outcome(kind) == Outcome::Good) {
-        0 => Grade::NotSeen.with_remedy("no such command has succeeded", how),
-        good => Grade::Pass.because(format!("{} succeeded", count(good as usize, "command"))),
+        0 if is_required && !declined.is_empty() => {
+            Grade::Fail.with_remedy(format!("no such command has succeeded{declined}"), how)
+        }
+        0 => Grade::NotSeen.with_remedy(format!("no such command has succeeded{declined}"), how),
+        good => Grade::Pass.because(format!("{} succeeded{declined}", count(good as usize, "command"))),
     }
 }
 
-fn ats(seen: &Evidence) -> Finding {
+fn ats(seen: &Evidence, is_required: bool) -> Finding {
     feature(
         seen,
         Purpose::Ats,
+        is_required,
         "only ESXi needs it: create a VMFS datastore, with HardwareAcceleratedLocking on",
     )
 }
 
-fn unmap(seen: &Evidence) -> Finding {
+fn unmap(seen: &Evidence, is_required: bool) -> Finding {
     let how = "delete files, and run fstrim, Optimize-Volume -ReTrim or esxcli storage vmfs unmap";
-    feature(seen, Purpose::Unmap, how)
+    feature(seen, Purpose::Unmap, is_required, how)
 }
 
-fn xcopy(seen: &Evidence) -> Finding {
+fn xcopy(seen: &Evidence, is_required: bool) -> Finding {
     if seen.is_nvme() {
         return Grade::NotApplicable.because("NVMe has no XCOPY");
     }
     feature(
         seen,
         Purpose::Xcopy,
+        is_required,
         "only ESXi needs it: clone a VM within the datastore, with HardwareAcceleratedMove on",
     )
 }
 
-fn reservations(seen: &Evidence) -> Finding {
-    // No other host sees the disk, so the host has locked one of its own paths out.
-    if let Some(conflicts) =
-        seen.list(|purpose, outcome| purpose == Purpose::Io && outcome == Outcome::Conflict)
+fn reservations(seen: &Evidence, is_required: bool) -> Finding {
+    // If no other host sees the disk, the host has locked one of its own paths out.
+    if seen.members.is_empty()
+        && let Some(conflicts) =
+            seen.list(|purpose, outcome| purpose == Purpose::Io && outcome == Outcome::Conflict)
     {
         let remedy =
             "register the key on every path (Linux: mpathpersist), unless a validation provoked the conflict";
         return Grade::Fail.with_remedy(conflicts, remedy);
     }
     let how = "only clusters need them: register a key and reserve the disk, as with mpathpersist";
-    let mut finding = feature(seen, Purpose::Reservation, how);
+    let mut finding = feature(seen, Purpose::Reservation, is_required, how);
     if finding.verdict == Grade::NotSeen && seen.number(commands::is_reservation_query) > 0 {
         finding.detail = "the host has only read the reservations".to_owned();
     }
@@ -353,14 +386,13 @@ fn reservations(seen: &Evidence) -> Finding {
 }
 
 fn refused_commands(seen: &Evidence) -> Finding {
-    let is_error = |purpose: Purpose, outcome: Outcome| {
-        outcome == Outcome::Error || (outcome == Outcome::Unsupported && purpose != Purpose::Other)
-    };
-    if let Some(errors) = seen.list(is_error) {
+    if let Some(errors) = seen.list(|_, outcome| outcome == Outcome::Error) {
         return Grade::Fail.with_remedy(errors, SEND_REPORT);
     }
+    // A cluster validation aborts commands on purpose.
     if let Some(aborts) =
         seen.list(|purpose, outcome| purpose != Purpose::Other && outcome == Outcome::Aborted)
+        && (seen.has_aborted_under_load || seen.members.is_empty())
     {
         return Grade::Fail
             .with_remedy(aborts, "raise the host's command timeout, and see lus health detail");
@@ -374,7 +406,7 @@ fn refused_commands(seen: &Evidence) -> Finding {
     }
     let harmless = [
         (Outcome::Temporary, "for the host to retry"),
-        (Outcome::Unsupported, "probes for optional features"),
+        (Outcome::Unsupported, "optional, so the host does without"),
     ];
     let harmless = harmless.into_iter().filter_map(|(wanted, what)| {
         seen.list(|_, outcome| outcome == wanted).map(|list| format!("{what}: {list}"))
