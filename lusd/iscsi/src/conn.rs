@@ -337,6 +337,7 @@ impl Connection {
     /// If `n` exceeds the queued output.
     pub fn sent(&mut self, n: usize) {
         self.out.sent(n);
+        self.timers.output_sent(n, self.now);
         self.acknowledgements.statuses_sent(self.stat_sn, self.now);
     }
 

@@ -24,8 +24,10 @@ const LOGOUT_GRACE: Duration = Duration::from_secs(1);
 struct Ping {
     target_transfer_tag: u32,
     sent: Instant,
-    /// Start of the timeout. Later than `sent` after [`Connection::extend_ping`].
+    /// Start of the timeout. Later than `sent` after [`Connection::extend_ping`] or [`Timers::output_sent`].
     timed_from: Instant,
+    /// The unsent bytes that precede the ping in the output queue.
+    bytes_ahead: usize,
 }
 
 #[derive(Debug)]
@@ -81,6 +83,15 @@ impl Timers {
     #[inline]
     pub(super) fn expect_data(&mut self, now: Instant, within: Duration) {
         self.data_out.get_or_insert_with(|| now + within);
+    }
+
+    /// Restarts the timeout of a ping while the output ahead of it drains. The initiator cannot have seen that ping yet.
+    #[inline]
+    pub(super) fn output_sent(&mut self, bytes: usize, now: Instant) {
+        if let Some(ping) = self.ping.as_mut().filter(|ping| ping.bytes_ahead > 0 && bytes > 0) {
+            ping.bytes_ahead = ping.bytes_ahead.saturating_sub(bytes);
+            ping.timed_from = now;
+        }
     }
 
     /// Records a NOP-Out that replies to the ping with this transfer tag.
@@ -218,7 +229,8 @@ impl Connection {
 
     fn send_ping(&mut self) {
         let target_transfer_tag = self.next_target_transfer_tag();
-        self.timers.ping = Some(Ping { target_transfer_tag, sent: self.now, timed_from: self.now });
+        let (sent, bytes_ahead) = (self.now, self.out.queued());
+        self.timers.ping = Some(Ping { target_transfer_tag, sent, timed_from: sent, bytes_ahead });
         self.timers.idle = Some(self.now + self.config.nop_interval.min(self.nop_timeout()));
         self.acknowledgements.ping_sent(target_transfer_tag, self.now);
         self.send_nop_in(target_transfer_tag);

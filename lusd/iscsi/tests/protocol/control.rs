@@ -321,6 +321,27 @@ fn responsive_initiator_is_pinged_at_every_interval() {
 }
 
 #[test]
+fn only_output_ahead_of_a_ping_postpones_its_timeout() {
+    let mut peer = Peer::logged_in(Config::default(), "");
+    let [before, behind] = [(); 2].map(|()| {
+        let command = peer.read_command(4096);
+        peer.run(&command)
+    });
+    peer.read_good(before, vec![1; 4096]);
+    let ahead = peer.conn.output_len();
+    peer.advance_time(secs(1));
+    assert!(peer.conn.output_len() > ahead, "a ping is queued");
+    peer.read_good(behind, vec![2; 4096]);
+    for bytes in [1000, 1000, ahead - 2000, 1000] {
+        peer.advance_time(secs(9));
+        assert!(!peer.conn.is_closed());
+        peer.conn.sent(bytes);
+    }
+    peer.advance_time(secs(1));
+    assert!(matches!(peer.event(), Event::Closed(CloseReason::NopTimeout)));
+}
+
+#[test]
 fn daemon_can_extend_the_ping_timeout_of_an_idle_initiator() {
     let mut peer = Peer::logged_in(Config { nop_timeout: secs(10), ..Config::default() }, "");
     peer.advance_time(secs(1));
