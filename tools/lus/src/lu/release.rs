@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use lus_map::change::lu::FoundImage;
-use lus_map::{Backend, ImageSpec, Lu, LuName, LunMapping, LusMap, change, command};
+use lus_map::{Backend, ImageSpec, Lu, LuId, LuName, LunMapping, LusMap, change, command};
 use lusd_ceph::{Errno, Image, ImageLocation, OpenMode, Pool, TrashSource};
 use tokio::time::Instant;
 
@@ -174,9 +174,21 @@ pub(super) async fn reacquire(
     if from.is_some() {
         migrate::forget_lost(session, lu).await?;
     }
-    let changed =
+    let mut changed =
         session.change(|map, origin| change::lu::reacquire(map, origin, name, Some(&found))).await?;
+    if let Some(suspension) = remaining_suspension(&changed.map, &[lu.id]) {
+        changed.message = format!("logical unit '{name}' is reacquired, but {suspension}");
+    }
     Ok(changed.into_reply())
+}
+
+/// Names those of `lus` that stay out of service after their release has ended, each with its remedy.
+pub(super) fn remaining_suspension(map: &LusMap, lus: &[LuId]) -> Option<String> {
+    let names = lus.iter().filter(|id| map.is_suspension_enforced(id)).map(|id| map.lu_name(id));
+    let parts = Vec::from_iter(names.map(|name| {
+        format!("{name} is still suspended; to serve it now: {}", command!("lus lu resume {}", name))
+    }));
+    (!parts.is_empty()).then(|| parts.join("; "))
 }
 
 /// Rejects a change of image for an LU that is being served, because its hosts have cached the current image's data.

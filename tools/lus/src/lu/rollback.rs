@@ -71,7 +71,9 @@ pub(super) async fn single(session: &Session, name: &LuName, snapshot: &str, rea
         Failure::new(failure.errno, told)
     })?;
     drop(interrupts);
-    Ok(done(format!("logical unit '{name}' is rolled back to '{snapshot}' and served again"), &hosts))
+    let map = session.map().await.unwrap_or_else(|_| disk.map.clone());
+    let service = service_clause(&map, &[disk.lu.id]);
+    Ok(done(format!("logical unit '{name}' is rolled back to '{snapshot}'{service}"), &hosts))
 }
 
 /// Stops serving all members of a group, rolls them back to a group snapshot, and serves them again.
@@ -142,9 +144,15 @@ pub(super) async fn group(
         checked => checked.map_err(failed)?,
     };
     roll_back_all(&disks, &image_snapshot).await.map_err(failed)?;
-    finish().await.map_err(failed)?;
+    let service = service_clause(&finish().await.map_err(failed)?.map, &set.members);
     drop(interrupts);
-    Ok(done(format!("disk group '{name}' is rolled back to '{snapshot}' and served again"), &hosts))
+    Ok(done(format!("disk group '{name}' is rolled back to '{snapshot}'{service}"), &hosts))
+}
+
+/// The end of a rollback's message, which says whether `lus` are served again.
+fn service_clause(map: &LusMap, lus: &[LuId]) -> String {
+    release::remaining_suspension(map, lus)
+        .map_or_else(|| " and served again".to_owned(), |why| format!(", but {why}"))
 }
 
 /// Checks that the group has exactly the snapshot's members. Otherwise the result would not be consistent.
