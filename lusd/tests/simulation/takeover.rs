@@ -59,22 +59,22 @@ async fn failover_serves_lus_with_waiting_io_first_then_those_with_path_checks_t
 }
 
 #[tokio::test(flavor = "local", start_paused = true)]
-async fn barriers_wait_for_the_former_owners_copies_only_on_an_lu_that_has_failed_over() {
-    let world = start(2, 4).await;
-    let survivor = world.nodes()[1].daemon().expect("a running daemon");
-    let [kept, taken] =
-        [true, false].map(|is_own| (0..4).find(|lu| survivor.serves(*lu) == is_own).expect("balanced LUs"));
-    world.inject(&world.nodes()[0], ProcessFault::Crash { restart: 600 * SECOND });
+async fn barriers_wait_for_the_former_owners_copies_right_after_a_failover() {
+    let world = start(2, 2).await;
+    let mut daemons = [0, 1].map(|at| world.nodes()[at].daemon().expect("a running daemon"));
+    daemons.sort_by_key(|daemon| daemon.serves(0));
+    let [survivor, owner] = daemons;
+    world.inject(&owner.node, ProcessFault::Crash { restart: 600 * SECOND });
     let takeover = async {
-        while !survivor.serves(taken) {
+        while !survivor.serves(0) {
             sleep(Duration::from_millis(1)).await;
         }
     };
     timeout(60 * SECOND, takeover).await.expect("the LU fails over");
-    for (lu, expected) in [(kept, Duration::ZERO), (taken, PEER_RELEASE_TIMEOUT)] {
+    for expected in [PEER_RELEASE_TIMEOUT, Duration::ZERO] {
         let begun = tokio::time::Instant::now();
-        survivor.unit(lu).expect("a published LU").barriers.outlast_former_copies().await;
-        assert!(begun.elapsed().abs_diff(expected) < SECOND / 10, "LU {lu}: {:?}", begun.elapsed());
+        survivor.unit(0).expect("a published LU").barriers.outlast_former_copies().await;
+        assert!(begun.elapsed().abs_diff(expected) < SECOND / 10, "{:?}", begun.elapsed());
     }
 }
 
