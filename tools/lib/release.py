@@ -1,4 +1,4 @@
-"""Makes a release from a clean commit: the packages, the tar archive, the manual and SHA256SUMS.
+"""Makes a release from a clean commit: the packages, the tar archive, the Helm chart, the manual and SHA256SUMS.
 
 The version is that of Cargo.toml, and must have the first section of CHANGELOG.md. Every step of
 `tools/check --full` must have passed on this commit, in this checkout. The command prints the release's
@@ -21,6 +21,7 @@ from commands import output_of
 from ui import Failure, progress, report
 
 CHECKSUMS = "SHA256SUMS"
+CHART = "tools/helm/lus"
 
 
 def main() -> int:
@@ -58,7 +59,8 @@ def make(root: pathlib.Path, output: pathlib.Path, install: bool, allowed_skips:
         files.mkdir()
         # The manual comes first, so that a broken link does not cost a build.
         site = pathlib.Path(_run(root / "tools/site", *flags)).parent
-        _archive(site, files / f"manual-lus-{version}.tar.gz")
+        _archive(site, files / f"manual-lus-{version}.tar.gz", f"manual-lus-{version}")
+        package_chart(root, files)
         _run(root / "tools/package", *flags, "--portable", "--output", str(files))
         if _clean_commit(root) != commit:
             raise Failure("HEAD moved during the build", "repeat the command")
@@ -68,6 +70,16 @@ def make(root: pathlib.Path, output: pathlib.Path, install: bool, allowed_skips:
     for remark in remarks or ["every step passed at its first try"]:
         progress("tests", remark)
     progress("release", f"LUS {version} from commit {commit}")
+
+
+def package_chart(root: pathlib.Path, folder: pathlib.Path) -> pathlib.Path:
+    """Writes the Helm chart into `folder` in the format of `helm package`, and returns the file."""
+    version = package.cargo_version(root)
+    if not {f"version: {version}", f"appVersion: {version}"} <= set((root / CHART / "Chart.yaml").read_text().splitlines()):
+        raise Failure(f"{CHART}/Chart.yaml does not have version {version}", "correct its version and appVersion")
+    archive = folder / f"lus-{version}.tgz"
+    _archive(root / CHART, archive, "lus")
+    return archive
 
 
 def _git(root: pathlib.Path, *words: str) -> str:
@@ -100,14 +112,14 @@ def _run(tool: pathlib.Path, *arguments: str) -> str:
     return done.stdout.strip()
 
 
-def _archive(folder: pathlib.Path, archive: pathlib.Path) -> None:
+def _archive(folder: pathlib.Path, archive: pathlib.Path, top: str) -> None:
     def normalized(member: tarfile.TarInfo) -> tarfile.TarInfo:
         member.uid, member.gid, member.uname, member.gname = 0, 0, "root", "root"
         member.mode = 0o755 if member.isdir() else 0o644
         return member
 
-    with tarfile.open(archive, "w:gz") as file:
-        file.add(folder, archive.name.removesuffix(".tar.gz"), filter=normalized)
+    with tarfile.open(archive, "w:gz", dereference=True) as file:
+        file.add(folder, top, filter=normalized)
 
 
 def _sha256(path: pathlib.Path) -> str:

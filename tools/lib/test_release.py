@@ -25,7 +25,8 @@ class ReleaseTest(unittest.TestCase):
         self.printed = self.enterContext(contextlib.redirect_stderr(io.StringIO()))
         self.root = pathlib.Path(self.enterContext(tempfile.TemporaryDirectory()))
         self.output = self.root / "dist/new"
-        (self.root / "tools").mkdir()
+        (self.root / release.CHART).mkdir(parents=True)
+        (self.root / release.CHART / "linked").symlink_to("../../site")
         self.git("init")
         with (self.root / ".git/config").open("a") as config:
             config.write("[user]\nname=Test\nemail=test@example.com\n[commit]\ngpgsign=no\n[tag]\ngpgsign=no\n")
@@ -48,7 +49,8 @@ class ReleaseTest(unittest.TestCase):
 
     def set_version(self, version, sections):
         manifest = f'[workspace.package]\nversion = "{version}"\n'
-        self.commit({"Cargo.toml": manifest, "CHANGELOG.md": f"# Changelog\n\n{sections}"})
+        chart = f"version: {version}\nappVersion: {version}\n"
+        self.commit({"Cargo.toml": manifest, f"{release.CHART}/Chart.yaml": chart, "CHANGELOG.md": f"# Changelog\n\n{sections}"})
 
     def assert_refused(self, reason):
         with self.assertRaisesRegex(Failure, reason):
@@ -59,7 +61,9 @@ class ReleaseTest(unittest.TestCase):
         self.git("tag", "-am", "Release", "v1.2.0")
         release.make(self.root, self.output, False)
         verified = output_of("sha256sum", "--check", "--strict", "SHA256SUMS", cwd=self.output)
-        self.assertEqual(verified.splitlines(), ["lus-1.2.0.tar.gz: OK", "manual-lus-1.2.0.tar.gz: OK"])
+        self.assertEqual(verified.splitlines(), ["lus-1.2.0.tar.gz: OK", "lus-1.2.0.tgz: OK", "manual-lus-1.2.0.tar.gz: OK"])
+        with tarfile.open(self.output / "lus-1.2.0.tgz") as chart:
+            self.assertTrue(chart.getmember("lus/linked").isfile())
         with tarfile.open(self.output / "manual-lus-1.2.0.tar.gz") as manual:
             self.assertIn("manual-lus-1.2.0/index.html", manual.getnames())
         # doc/install.md unpacks this pattern in /.
@@ -75,6 +79,13 @@ class ReleaseTest(unittest.TestCase):
         ):
             self.set_version(version, sections)
             self.assert_refused(f"does not describe version {version}")
+
+    def test_a_chart_of_another_version_is_refused(self):
+        self.commit({f"{release.CHART}/Chart.yaml": "version: 1.2.0\nappVersion: 1.1.0\n"})
+        self.assert_refused("Chart.yaml does not have version 1.2.0")
+
+    def test_the_chart_of_this_checkout_has_its_version(self):
+        self.assertTrue(release.package_chart(release.build.ROOT, self.root).exists())
 
     def test_modified_and_untracked_files_are_refused(self):
         for name in ("new.md", "CHANGELOG.md"):

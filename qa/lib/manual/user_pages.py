@@ -32,12 +32,13 @@ REFERENCES = ("doc/cli.md", "doc/performance.md")
 # How blocks begin that are a picture, a file, or what a command prints.
 NO_COMMANDS = (
     *("/var/log/lus/*.log {", "OPTIONS=", "[lus]", "node.session.auth.", "HEALTH_OK ", "36024c550", "<disk "),
-    *("lus_admin:", "scrape_configs:", "portals:", '{"changed":', "rule east_first {"),
+    *("lus_admin:", "lus_portal:", "scrape_configs:", "portals:", '{"changed":', "rule east_first {"),
 )
 
 # What no test runs, and why: by page and heading, and by a command's beginning.
 UNTRIED_PARTS = {
     "doc/cephadm.md#Maintenance": "takes cephadm",
+    "doc/rook.md": "takes Rook and a registry; qa/checks/kubernetes has the same steps with an imitation",
     "doc/hosts/windows.md": "takes Windows",
     "doc/hosts/esxi.md": "takes ESXi",
     "doc/hosts/proxmox.md": "takes Proxmox VE",

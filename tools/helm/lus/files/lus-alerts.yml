@@ -1,0 +1,1 @@
+../../../monitoring/lus-alerts.yml
