@@ -38,6 +38,7 @@ EXTRA: dict[str, tuple[Group, ...]] = {
     "host-test": (packages.VM,),
     "import-tgt": (packages.VM, _named("tgt", "tgt-rbd")),
     "interfaces": (packages.VENV,),
+    "kubernetes": ({"openssl": "openssl"},),
     "manual": (packages.VM,),
     "memory": (packages.BUILD, _named("tgt")),
     "native-reads": (_named("prometheus"),),
