@@ -140,6 +140,7 @@ WRITTEN_FOR: tuple[tuple[tuple[str, ...], tuple[str, ...]], ...] = (
     (("lus-map/src/value/default_wwn.rs", "doc/hosts/*.rules"), ("suite platforms", "suite platforms libvirt")),
     (("lusd/block/src/reserve*", "doc/hosts/clusters.md"), ("suite platforms watchdogs",)),
     (("tools/lus/src/access/host/test*", "*/host_test*", "lusd/block/src/stats/scratch.rs", "lusd/tasks/src/task_set/end.rs"), ("qa host-test",)),
+    (("lusd/*/src/*silence.rs", "*/scratch_disk.rs"), ("qa host-test",)),
     (("lusd/rbd/src/*", "lusd/ceph/src/pool_space.rs", "lusd/ceph/src/full_probe.rs", "lusd/ceph/src/journal.rs"), ("qa full-pool",)),
     (("tools/lus/spec/src/*", "tools/monitoring/*", "lus-map/src/health/code.rs", "lusd/src/config/options.rs"), ("qa interfaces",)),
     (("lusd/ceph/src/pending.rs", "tools/lus/src/cli/timeout.rs"), ("qa ceph-timeout",)),

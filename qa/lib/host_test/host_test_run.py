@@ -39,6 +39,10 @@ class Run:
             raise qa.Failed(f"lus host test has ended without printing {pattern}:\n{self.messages()}")
         return found
 
+    def linux_commands(self) -> str:
+        """The latest commands that the test has printed for a Linux host."""
+        return str(re.findall(r"On Linux:\n((?: {7}.*\n)+)", self.messages())[-1])
+
     def answer(self, line: str = "") -> None:
         self.process.stdin.write(f"{line}\n".encode())
         self.process.stdin.flush()
@@ -64,7 +68,7 @@ class Run:
             qa.require("lus.a/hosts.json" in files, f"the report has only {sorted(files)}")
             stored = json.load(archive.extractfile(files["host_test.json"]))  # type: ignore[arg-type]
         qa.require(stored["verdicts"] == result["verdicts"], f"the report has other verdicts: {stored}")
-        qa.say(f"{result['result']}: " + "; ".join(it["detail"] for it in result["verdicts"][:3]))
+        qa.say(f"{result['result']}: " + "; ".join(it["detail"] for it in result["verdicts"][:3] + result["verdicts"][-1:]))
         return result
 
 
