@@ -13,7 +13,7 @@ from tasks import lusd
 
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[1] / "lib"))
 import qa  # noqa: E402
-from nvme_linux import access, copies, disk, multipath, procedures, protocols, stale, testbed, tls  # noqa: E402
+from nvme_linux import access, copies, disk, multipath, procedures, protocols, stale, stas, testbed, tls  # noqa: E402
 
 log = logging.getLogger(__name__)
 
@@ -25,7 +25,7 @@ SCENARIOS = {
         *(access.reservations, access.authentication, tls.tls_lifecycle, tls.tls_reboot, tls.tls_clients, protocols.properties),
         *(procedures.host_files, procedures.other_site, procedures.access_changes),
         *(stale.control, stale.held_write, stale.held_first_write, stale.held_across_move, stale.held_two_hosts),
-        *(multipath.policies, multipath.dirty_disconnect, multipath.pauses, multipath.no_path, copies.copy),
+        *(multipath.policies, multipath.dirty_disconnect, multipath.pauses, multipath.no_path, copies.copy, stas.stas),
     )
 }
 

@@ -73,6 +73,7 @@ FULL_JOBS = {
     "multipath": Job("fault/restart", "short", guest=DEBIAN),
     "upgrade": Job(f"from/{LAST_RELEASE}", "short", guest="6.12"),
     "nvme copy": Job("workload/copy", guest="trixie"),
+    "nvme stas": Job("workload/stas", guest="platforms"),
     "kernel": Job("workload/boot", guest=DEBIAN),
     "boot": Job("kind/ipxe", guest=FIRMWARE),
     # It must fence and unfence a node before the node's writes time out.
