@@ -50,6 +50,7 @@ EXTRA: dict[str, tuple[Group, ...]] = {
     "partitions": ({"nftables": "nft"},),
     "rejecting-firewall": ({"nftables": "nft"},),
     "placement": (packages.BUILD,),
+    "pod-disks": (packages.VM, {"openssl": "openssl"}),
     "portal-networks": ({"nftables": "nft"},),
     "refused-write": (packages.VM,),
     "released": ({"openssl": "openssl"},),

@@ -13,7 +13,7 @@ LISTING = re.compile(r"lus( .*)? (ls|info|status)")
 # The other commands that need no action, and why.
 EXEMPT = {
     **dict.fromkeys(("lus health", "lus dump", "lus events", "lus top", "lus daemon tree", "lus daemon ok-to-stop"), "only reads"),
-    **dict.fromkeys(("lus completion", "lus man", "lus schema", "lus orch spec"), "only prints a file"),
+    **dict.fromkeys(("lus completion", "lus man", "lus schema", "lus orch spec", "lus lun pv"), "only prints a file"),
     **dict.fromkeys(("lus orch apply", "lus orch rm"), "needs cephadm, and changes no disk; qa/checks/cephadm runs it"),
     "lus lu resume": "needs daemons that crash, and changes no image; qa/checks/crashing-disk runs it",
     "lus report": "only reads",

@@ -43,6 +43,7 @@ UNTRIED_PARTS = {
     "doc/hosts/esxi.md": "takes ESXi",
     "doc/hosts/proxmox.md": "takes Proxmox VE",
     "doc/hosts/xcp-ng.md": "takes XCP-ng",
+    "doc/hosts/kubernetes.md": "takes a kubelet; qa/checks/pod-disks runs its commands",
     "doc/hosts/ovirt.md": "takes oVirt",
     "doc/hosts/boot.md": "takes a floating portal and a guest; the suite lus/boot has the same steps",
     "doc/hosts/clusters.md": "takes a guest with sbd and the fence agents; the suite lus/platforms reads its settings",

@@ -1,0 +1,1 @@
+"""The node and the scenarios of qa/checks/pod-disks."""
