@@ -70,6 +70,8 @@ class Gateways:
         helm("install", "lus", self.chart, "--values", self.values, f"--timeout={WAIT_S}s", *words)
         self.await_rollout()
         self.await_health()
+        # The scenarios end each daemon several times within ten minutes.
+        lus("health", "mute", "LUS_DAEMON_FLAPPING", "--sticky")
 
     def upgrade(self, settings: str, *words: str, check: bool = True) -> "subprocess.CompletedProcess[str]":
         return helm("upgrade", "lus", self.chart, "--reuse-values", "--set", settings, f"--timeout={WAIT_S}s", *words, check=check)

@@ -29,7 +29,7 @@ def install(gateways: Gateways) -> None:
     qa.require(sorted(gateways.up()) == [node.daemon for node in lab.nodes], f"the daemons are {gateways.up()}")
     qa.require(not any(status["restartCount"] for status in gateways.containers().values()), "a container has failed")
     qemu.io(gateways.url, ["write -P 7 0 1M", "read -P 7 0 1M"])
-    for command in ("status", "health detail", "daemon ok-to-stop gw2", "health mute LUS_FLAG_SET --sticky", "health unmute", "top --once"):
+    for command in ("status", "health detail", "daemon ok-to-stop gw2", "report", "top --once"):
         lus(*command.split())
     qa.require(not (noise := lus("lu", "ls").stderr), f"lus prints: {noise}")
     before = lab.rook.command("auth get", entity="client.lus.gw1")
