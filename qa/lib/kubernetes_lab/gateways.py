@@ -67,7 +67,7 @@ class Gateways:
             self.install("--wait", "--set", "spec.configMap=lus-spec,spec.secret=lus-spec,monitoring.enabled=true")
 
     def install(self, *words: str) -> None:
-        helm("install", "lus", self.chart, "--values", self.values, f"--timeout={WAIT_S}s", *words)
+        helm("install", "lus", self.chart, "--values", self.values, f"--timeout={WAIT_S}s", f"--set=spec.deadlineSeconds={WAIT_S}", *words)
         self.await_rollout()
         self.await_health()
         # The scenarios end each daemon several times within ten minutes.

@@ -63,6 +63,7 @@ def spec(gateways: Gateways) -> None:
     gateways.store_spec({"name": "rbd/second", "sise": "8M"})
     qa.require(gateways.upgrade(settings, check=False).returncode != 0, "Helm has accepted a wrong spec")
     qa.require("sise" in kubectl("logs", "job/lus-apply").stdout, "the Job's log does not name the mistake")
+    qa.require("activeDeadlineSeconds" in kubectl("get", "job/lus-apply", "--output=yaml").stdout, "the Job has no deadline")
     with gateways.writing("new pool", 1):
         gateways.store_spec({"name": "rbd/second", "size": "8M"})
         gateways.upgrade(f"{settings},pools={{{gateways.value('pools')[0]},rbd}}")

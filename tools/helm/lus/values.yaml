@@ -43,6 +43,8 @@ spec:
   prune: false
   # The risks for `lus apply --confirm`.
   confirm: []
+  # The job ends after this long. Keep it at or below Helm's --timeout.
+  deadlineSeconds: 300
 
 # `lus map backup`, into /backups of the pod lus-tools. The files contain the hosts' secrets.
 backup:

@@ -11,6 +11,8 @@ metadata:
 spec:
   # Rook may still be changing the administrator's key or caps for the same upgrade.
   backoffLimit: 2
+  # Helm leaves a pending hook behind, which must not apply the spec long after a failed upgrade.
+  activeDeadlineSeconds: {{ int .Values.spec.deadlineSeconds }}
   # `helm uninstall` does not remove hooks.
   ttlSecondsAfterFinished: 86400
   template:
