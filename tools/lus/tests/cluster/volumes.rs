@@ -57,6 +57,20 @@ fn volume_is_bound_to_its_claim_and_reveals_secrets_only_on_request() {
 }
 
 #[test]
+fn hosts_with_their_own_chap_secrets_get_different_secrets() {
+    let f = site();
+    lus(&f, "host add T T-3").data();
+    let [one, other] = ["T-2", "T-3"].map(|host| {
+        lus(&f, &format!("host auth set T {host}")).data();
+        lus(&f, &format!("lun map T null:a --host {host}")).data();
+        let shown = objects(&f, "--with-secret");
+        lus(&f, &format!("lun unmap T null:a --host {host}")).data();
+        shown
+    });
+    assert_ne!(one[0]["metadata"]["name"], other[0]["metadata"]["name"]);
+}
+
+#[test]
 fn volume_that_would_not_work_on_every_node_is_refused() {
     let f = site();
     let refuses = |arguments: &str, code, reason| {

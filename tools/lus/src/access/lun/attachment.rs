@@ -19,6 +19,8 @@ pub(super) struct Attachment {
     /// Never empty.
     pub(super) portals: Vec<SocketAddr>,
     pub(super) chap: ChapSettings,
+    /// The first host, if the secret is not the target's.
+    pub(super) chap_host: Option<Iqn>,
 }
 
 impl Attachment {
@@ -69,7 +71,15 @@ impl Attachment {
             )));
         }
         let hosts: Vec<&Host> = users.iter().filter_map(|(host, _)| *host).collect();
-        Ok(Self { lun, read_only: first.read_only || lu.read_only, portals: portals(map, &hosts)?, chap })
+        let is_shared = chap_settings(secrets, target, None).is_ok_and(|it| it == chap);
+        let chap_host = first_host.filter(|_| !is_shared).map(|host| host.initiator.clone());
+        Ok(Self {
+            lun,
+            read_only: first.read_only || lu.read_only,
+            portals: portals(map, &hosts)?,
+            chap,
+            chap_host,
+        })
     }
 }
 

@@ -78,24 +78,26 @@ impl Volume {
         let list = json!({"apiVersion": "v1", "kind": "List", "items": objects});
         let mut reply = Reply::file(format!("---\n{}", text.join("---\n")), list);
         if has_chap && !self.with_secret {
-            let (namespace, name) = (&self.secret_namespace, self.secret_name());
+            let (namespace, name) = (&self.secret_namespace, self.secret_name(&attachment));
             reply = reply
                 .note(format!("the volume needs the Secret {namespace}/{name}, which --with-secret prints"));
         }
         Ok(reply)
     }
 
-    /// The volumes of a target share their sessions, and so their Secret. The hash keeps similar names apart.
-    fn secret_name(&self) -> String {
+    /// The volumes of a target share their Secret, unless hosts have their own. The hash keeps similar names apart.
+    fn secret_name(&self, attachment: &Attachment) -> String {
         let group = self.group.as_ref().map_or("", |group| group.as_str());
-        let hash = ring::digest::digest(&ring::digest::SHA256, format!("{} {group}", self.target).as_bytes());
+        let host = attachment.chap_host.as_ref().map(|host| format!(" {host}")).unwrap_or_default();
+        let hash =
+            ring::digest::digest(&ring::digest::SHA256, format!("{} {group}{host}", self.target).as_bytes());
         let hash = hash.as_ref().iter().take(4).fold(0, |sum, byte| (sum << 8) | u32::from(*byte));
         let suffix = self.target.as_str().rsplit(':').next().unwrap_or_default();
         format!("lus-{}-{hash:08x}", to_name(suffix))
     }
 
-    fn secret_reference(&self) -> Value {
-        json!({"name": self.secret_name(), "namespace": self.secret_namespace})
+    fn secret_reference(&self, attachment: &Attachment) -> Value {
+        json!({"name": self.secret_name(attachment), "namespace": self.secret_namespace})
     }
 
     fn secret(&self, attachment: &Attachment) -> Value {
@@ -104,7 +106,7 @@ impl Volume {
         json!({
             "apiVersion": "v1",
             "kind": "Secret",
-            "metadata": self.secret_reference(),
+            "metadata": self.secret_reference(attachment),
             "type": "kubernetes.io/iscsi-chap",
             "data": data,
         })
@@ -126,7 +128,7 @@ impl Volume {
         for (field, prefix) in [("chapAuthDiscovery", "discovery."), ("chapAuthSession", "node.")] {
             if attachment.chap.keys().any(|key| key.starts_with(prefix)) {
                 source[field] = json!(true);
-                source["secretRef"] = self.secret_reference();
+                source["secretRef"] = self.secret_reference(attachment);
             }
         }
         source
