@@ -133,12 +133,24 @@ fn summary(map: &LusMap) -> String {
     format!("{}, {}", count(map.lus().count(), "logical unit"), count(map.targets().count(), "target"))
 }
 
+/// Returns `map` without the disks of `lus host test`, and names each of them on stderr.
+pub(super) fn omit_scratch_disks(map: &LusMap) -> LusMap {
+    let rest = map.without_scratch_disks();
+    for lu in map.lus().filter(|lu| rest.lu(&lu.id).is_none()) {
+        print_stderr(format_args!(
+            "{} is omitted as a scratch disk; to keep it, use lus lu rename",
+            lu.name()
+        ));
+    }
+    rest
+}
+
 impl BackupArgs {
     async fn run(&self, session: &Session) -> Result<Reply> {
         reject_dash(&self.file, TWO_FILES)?;
         container::require_persistent(&self.file)?;
         let (map, secrets) = secrets::read_with_map(session).await?;
-        let map = map.without_scratch_disks();
+        let map = omit_scratch_disks(&map);
         let backup = match &secrets {
             Some(secrets) => Backup::with_subjects(map.clone(), secrets),
             None => Backup::new(map.clone(), 0),

@@ -127,7 +127,8 @@ pub(crate) fn schema() -> Reply {
 /// # Errors
 /// The map or the secrets cannot be read. An export without its `chap` keys would describe unprotected targets.
 pub(crate) async fn export(session: &Session) -> Result<Reply> {
-    let map = map_or_empty(session).await?.without_scratch_disks();
+    let map = map_or_empty(session).await?;
+    let map = super::map::omit_scratch_disks(&map);
     let secrets = session.secrets().await?;
     let (mut images, mut facts, mut notes) = (Images::new(session).await?, HashMap::new(), Vec::new());
     let mut unresponsive = HashSet::new();

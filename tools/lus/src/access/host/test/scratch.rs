@@ -26,7 +26,6 @@ use crate::lu::{Identity, LuCommand, Shape, remove_unmapped, wwn_of};
 const NAME_XATTR: &str = "lu";
 const ID_XATTR: &str = "id";
 const IMAGE_ID_XATTR: &str = "image_id";
-const MAP_XATTR: &str = "map_created";
 const GROUP_XATTR: &str = "group";
 /// The acknowledgement of a running test.
 const RUNNING: &[u8] = b"running";
@@ -72,8 +71,6 @@ struct Claim {
     id: Option<LuId>,
     /// Version 0.7 has not recorded this.
     image_id: Option<String>,
-    /// The creation time of the map, which a restore changes. Recorded together with `image_id`.
-    map_created: Option<u64>,
     group: Option<GroupName>,
 }
 
@@ -120,10 +117,8 @@ impl Scratch {
             Err(error) if error.errno() == Errno::EEXIST => return Err(subject.busy()),
             written => written?,
         };
-        let (mut claim, mut responder) = (
-            Claim { pool, subject, image, id: None, image_id: None, map_created: None, group },
-            JoinSet::new(),
-        );
+        let (mut claim, mut responder) =
+            (Claim { pool, subject, image, id: None, image_id: None, group }, JoinSet::new());
         match claim.provide(session, args, shape, &mut responder).await {
             Ok(disk) => Ok(Self { disk, claim, _responder: responder }),
             Err(mut failure) => {
@@ -156,7 +151,7 @@ impl Scratch {
         let (name, detach, cleanup) =
             (&self.disk.name, host_commands::detach(&self.disk), self.disk.subject.cleanup());
         print_stderr(format_args!(
-            "keeping {name}, because the host still writes to it.\nStop the load. Unmount the disk.\n{detach}Then run: {cleanup}"
+            "keeping {name}, because the host may still use it.\nStop the load. Unmount the disk.\n{detach}Then run: {cleanup}"
         ));
     }
 }
@@ -217,15 +212,7 @@ pub(super) async fn remove_leftover(
         ));
     };
     let (map, group) = (session.map().await?, text(GROUP_XATTR).and_then(|name| name.parse().ok()));
-    let claim = Claim {
-        pool,
-        subject: subject.clone(),
-        image,
-        id,
-        image_id: text(IMAGE_ID_XATTR),
-        map_created: text(MAP_XATTR).and_then(|time| time.parse().ok()),
-        group,
-    };
+    let claim = Claim { pool, subject: subject.clone(), image, id, image_id: text(IMAGE_ID_XATTR), group };
     let disk = claim.disk(&map);
     if let Some(disk) = disk.as_ref().filter(|_| !is_requested)
         && script::is_in_use(session, disk.id).await?
@@ -275,11 +262,10 @@ impl Claim {
         let map = session.map().await?;
         let lu = map.lu_by_current_name(&name).ok_or_else(|| gone(&name))?;
         let Backend::Rbd { image_id, .. } = &lu.backend else { return Err(gone(&name)) };
-        let created = map.meta().created.0;
-        (self.id, self.image_id, self.map_created) = (Some(lu.id), Some(image_id.clone()), Some(created));
+        (self.id, self.image_id) = (Some(lu.id), Some(image_id.clone()));
         let ids =
             self.guarded().setxattr(ID_XATTR, lu.id.to_string()).setxattr(IMAGE_ID_XATTR, image_id.clone());
-        self.pool.write(&object, ids.setxattr(MAP_XATTR, created.to_string())).await?;
+        self.pool.write(&object, ids).await?;
         let (Subject { target, host }, lu) = (self.subject.clone(), name.clone());
         let logins = &quarantine_logins(session, &target).await?;
         let mapped = match self.group.clone() {
@@ -329,13 +315,12 @@ impl Claim {
         let lu = match (map.lu_by_current_name(&name), self.id) {
             (Some(lu), id) if id.is_none_or(|id| id == lu.id) => lu,
             (None, None) => return self.remove_unregistered_image(session).await,
-            // A restore drops the disk from the map, and leaves its image.
-            (None, Some(id))
-                if self.image_id.is_some()
-                    && map.lu(&id).is_none()
-                    && self.map_created != Some(map.meta().created.0) =>
-            {
-                return self.remove_unregistered_image(session).await;
+            // A restore leaves the image, but so does `lus lu rm --keep-image`. The map cannot tell them apart.
+            (None, Some(id)) if self.image_id.is_some() && map.lu(&id).is_none() => {
+                return match self.mention_image(session).await {
+                    Err(failure) if failure.errno != Errno::ENOENT => Err(failure),
+                    _ => Ok(false),
+                };
             }
             // An administrator has removed or renamed the disk. A disk or image that has the name now is not the test's.
             _ => return Ok(false),
@@ -365,12 +350,24 @@ impl Claim {
         Box::pin(remove_unmapped(session, &name)).await.map(|_| true)
     }
 
-    /// Removes the test's image if it is not an LU yet, or no longer.
+    /// Tells the user how to remove the test's image, if it still exists.
+    async fn mention_image(&self, session: &Session) -> Result<()> {
+        let pool = image::pool(&session.cluster, &self.image).await?;
+        if pool.image_id(self.image.image()).await? == self.image_id {
+            let remove = command!("rbd rm {}", self.image);
+            print_stderr(format_args!(
+                "the image of the scratch disk remains; unless you need it, run: {remove}"
+            ));
+        }
+        Ok(())
+    }
+
+    /// Removes the test's image if it is not an LU yet.
     async fn remove_unregistered_image(&self, session: &Session) -> Result<bool> {
         let removed = async {
             let pool = image::pool(&session.cluster, &self.image).await?;
             let found = pool.image_id(self.image.image()).await?;
-            if found.is_none() || (self.image_id.is_some() && found != self.image_id) {
+            if found.is_none() {
                 return Ok(false);
             }
             pool.remove_image(self.image.image(), |_, _| {}).await?;

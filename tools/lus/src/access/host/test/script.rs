@@ -175,6 +175,11 @@ pub(super) struct Script<'a> {
     /// The number of commands that have changed the disk, and the last poll that has found more.
     changes: u64,
     last_change: Option<Instant>,
+    /// True if no write has succeeded since a path fell silent.
+    is_stalled: bool,
+    /// The daemons that have been up during the test, and whether all of them have answered the last poll.
+    daemons: BTreeSet<DaemonId>,
+    has_all_reports: bool,
     is_mapped: bool,
     /// True if a daemon that cannot silence a path has answered the last poll.
     has_old_daemon: bool,
@@ -198,6 +203,9 @@ impl<'a> Script<'a> {
             writes,
             changes: 0,
             last_change: None,
+            is_stalled: false,
+            daemons: BTreeSet::new(),
+            has_all_reports: false,
             is_mapped: true,
             has_old_daemon: false,
             silence: None,
@@ -259,8 +267,11 @@ impl<'a> Script<'a> {
         let sent_ms = self.start.elapsed().as_millis() as u64;
         let request = request(self.disk.id, self.silence.as_ref().map(|it| it.request.clone()));
         self.has_old_daemon = false;
+        self.has_all_reports = false;
+        let mut answered = BTreeSet::<String>::new();
         for response in self.session.store().request(&request, RESPONSE_TIMEOUT).await? {
             if let Some(report) = response.scratch_disk {
+                answered.insert(response.daemon.clone());
                 self.has_old_daemon |= !report.can_silence;
                 if let (Some(silence), Some(report)) = (&mut self.silence, report.silence) {
                     silence.add(&response.daemon, sent_ms, report);
@@ -276,8 +287,15 @@ impl<'a> Script<'a> {
         let changes: u64 = changes.map(|(_, count)| count).sum();
         if changes > std::mem::replace(&mut self.changes, changes) {
             self.last_change = Some(Instant::now());
+            self.is_stalled = false;
+        }
+        // During a silence, the counters may still grow by writes from before it.
+        if let Some(silence) = &self.silence {
+            self.is_stalled = !silence.has_write();
         }
         let map = self.session.map().await?;
+        self.daemons.extend(map.daemons().filter(|it| it.state.is_up()).map(|it| it.id.clone()));
+        self.has_all_reports = self.daemons.iter().all(|id| answered.contains(id.as_str()));
         self.is_mapped = map.luns(&self.disk.subject.target).any(|it| it.lu == self.disk.id);
         if self.is_mapped { Ok(map) } else { Err(gone(&self.disk.name)) }
     }

@@ -23,6 +23,8 @@ pub(crate) enum Untested {
     OldDaemon,
     NoLoad,
     OnePath,
+    /// The load comes from another member of the group.
+    OtherWriter,
     /// The host uses several paths at once, so a write elsewhere would prove nothing.
     SpreadLoad,
     /// The test or the silence has ended early.
@@ -57,6 +59,11 @@ impl Silence {
     pub(super) fn add(&mut self, daemon: &str, sent_ms: u64, report: SilenceReport) {
         let entry = self.reports.entry(daemon.to_owned()).or_default();
         *entry = (entry.0.max(sent_ms.saturating_sub(report.elapsed_ms)), report);
+    }
+
+    /// Returns true if a write of the host has succeeded during the silence.
+    pub(super) fn has_write(&self) -> bool {
+        self.reports.values().any(|(_, it)| it.first_write_ms.is_some())
     }
 
     /// Returns `None` while the result is open.
@@ -113,10 +120,17 @@ impl Script<'_> {
             ends: false,
         };
         self.silence = Some(Silence { request, reports: BTreeMap::new() });
+        self.is_stalled = true;
         let deadline = Instant::now() + limit + SILENCE_LEASE;
         let mut result = loop {
             let map = self.wait("the host to leave the silent path").await?;
             match self.silence.as_ref().and_then(|it| it.result(&daemon, limit.as_millis() as u64)) {
+                // The daemons tell the writers apart only during a silence.
+                Some(Ok(Failover { resumed_ms: None, .. }))
+                    if self.disk.group.is_some() && self.polls_with_writes() >= STEADY_POLLS =>
+                {
+                    break Err(Untested::OtherWriter);
+                }
                 Some(result) => break result,
                 None if self.lacks_consent(&map) => break Err(Untested::OtherDisks),
                 None if Instant::now() >= deadline => break Err(Untested::Disturbed),
@@ -184,9 +198,11 @@ mod tests {
         silence.add("a", 52_000, at(2000));
         assert_eq!(silence.result(&a, 30_000), None);
         assert_eq!(silence.result(&a, 2000).unwrap().unwrap().resumed_ms, None);
+        assert!(!silence.has_write());
         // lus.b has missed the requests of the first 3 s.
         silence.add("b", 57_000, SilenceReport { first_write_ms: Some(3500), ..at(4000) });
         assert_eq!(silence.result(&a, 30_000), None, "lus.a may have died");
+        assert!(silence.has_write());
         silence.add("a", 58_000, at(8000));
         let failover = silence.result(&a, 30_000).unwrap().unwrap();
         assert_eq!((failover.resumed_ms, failover.reinstated), (Some(6500), false));

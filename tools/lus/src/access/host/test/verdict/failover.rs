@@ -21,6 +21,9 @@ fn untested(why: Untested) -> Finding {
         Untested::OldDaemon => ("a daemon is too old", "upgrade all daemons, and repeat the test"),
         Untested::NoLoad => ("the host has not written steadily", KEEP_WRITING),
         Untested::OnePath => ("the host has no other path", "correct the paths, and repeat the test"),
+        Untested::OtherWriter => {
+            ("only other members of the group have written", "run the load on the named host alone")
+        }
         Untested::SpreadLoad => {
             ("the host does not keep to the optimized path", "correct that, and repeat the test")
         }
