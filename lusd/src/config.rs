@@ -5,7 +5,7 @@
 //! the options from the monitors ([`Config::with_central`]).
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -398,20 +398,6 @@ impl Config {
         self.typed(cores)
     }
 
-    /// Replaces each subnet among the listening addresses by one of the `local` addresses.
-    ///
-    /// # Errors
-    /// `AddrNotAvailable` if a subnet has none of them.
-    pub fn resolve_subnets(&mut self, local: &[IpAddr]) -> std::io::Result<()> {
-        self.portals = self.settings.resolved("lus_portal", local)?;
-        self.nvme_portals = self.settings.resolved("lus_nvme_portals", local)?;
-        if self.nvme_portals.is_empty() {
-            self.nvme_portals = with_port(&self.portals, options::NVME_PORT);
-        }
-        self.peer_address = self.settings.resolved("lus_peer_address", local)?.pop();
-        Ok(())
-    }
-
     /// Returns the `lus_` options that were set but are not recognized, because they are misspelled or belong to
     /// another version.
     pub fn unknown(&self) -> &[String] {
@@ -713,17 +699,6 @@ impl Settings {
     /// Returns the addresses of an option, without its subnets.
     fn portals(&self, name: &str) -> Vec<SocketAddr> {
         self.listens(name).iter().filter_map(|listen| listen.address()).collect()
-    }
-
-    fn resolved(&self, name: &str, local: &[IpAddr]) -> std::io::Result<Vec<SocketAddr>> {
-        let mut addresses = Vec::new();
-        for listen in self.listens(name) {
-            let address = listen.resolve(name, local)?;
-            if !addresses.contains(&address) {
-                addresses.push(address);
-            }
-        }
-        Ok(addresses)
     }
 }
 

@@ -5,6 +5,8 @@ use std::net::{IpAddr, SocketAddr};
 
 use lus_map::Network;
 
+use super::{Config, Settings, options, with_port};
+
 /// An entry of `lus_portal`, `lus_nvme_portals` or `lus_peer_address`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Listen {
@@ -68,5 +70,34 @@ impl Listen {
                 )),
             },
         }
+    }
+}
+
+impl Config {
+    /// Replaces each subnet among the listening addresses by one of the `local` addresses.
+    ///
+    /// # Errors
+    /// `AddrNotAvailable` if a subnet has none of them.
+    pub fn resolve_subnets(&mut self, local: &[IpAddr]) -> io::Result<()> {
+        self.portals = self.settings.resolved("lus_portal", local)?;
+        self.nvme_portals = self.settings.resolved("lus_nvme_portals", local)?;
+        if self.nvme_portals.is_empty() {
+            self.nvme_portals = with_port(&self.portals, options::NVME_PORT);
+        }
+        self.peer_address = self.settings.resolved("lus_peer_address", local)?.pop();
+        Ok(())
+    }
+}
+
+impl Settings {
+    fn resolved(&self, name: &str, local: &[IpAddr]) -> io::Result<Vec<SocketAddr>> {
+        let mut addresses = Vec::new();
+        for listen in self.listens(name) {
+            let address = listen.resolve(name, local)?;
+            if !addresses.contains(&address) {
+                addresses.push(address);
+            }
+        }
+        Ok(addresses)
     }
 }
