@@ -20,7 +20,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use lus_map::{Code, HealthSubject, caps};
+use lus_map::{Code, HealthSubject, caps, command};
 use lusd_ceph::{Cluster, ClusterOptions, Error};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, MissedTickBehavior};
@@ -128,7 +128,7 @@ impl Reconnector {
         let keyring =
             Keyring::new(&self.options, &ceph_args, |name| self.control.conf_get(name).unwrap_or_default());
         let remedy = match keyring.is_keyfile {
-            true => format!("ceph auth get-key {}", self.options.name),
+            true => command!("ceph auth get-key {}", self.options.name),
             false => format!("{} -o -", caps::auth_command(&self.turn.me.id, &self.pool, &[])),
         };
         let (options, control) = (self.options.clone(), self.control.clone());
