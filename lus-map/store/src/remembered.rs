@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use lus_map::access::{REMEMBERED_BYTES_MAX, REMEMBERED_OBJECT, Remembered};
+use lusd_ceph::Errno;
 
 use crate::commit::{UPDATE_ATTEMPTS, backoff};
 use crate::error::StoreError;
@@ -10,6 +11,8 @@ use crate::store::MapStore;
 
 /// The xattr that counts the object's writes, in decimal.
 const VERSION_XATTR: &str = "version";
+/// The omap key that replaces the object's data while the pool is full. An OSD then refuses more data, but not omap.
+const OVERFLOW_KEY: &str = "overflow";
 
 impl MapStore {
     /// Reads the remembered restrictions.
@@ -17,7 +20,12 @@ impl MapStore {
     /// # Errors
     /// [`StoreError::Record`] if the object is corrupt, [`StoreError::Ceph`].
     pub async fn remembered(&self) -> Result<Remembered, StoreError> {
-        let read = Read { xattrs: true, data: Some(REMEMBERED_BYTES_MAX + 1), ..Read::default() };
+        let read = Read {
+            xattrs: true,
+            keys: vec![OVERFLOW_KEY.to_owned()],
+            data: Some(REMEMBERED_BYTES_MAX + 1),
+            ..Read::default()
+        };
         let reply = match self.inner.objects.read(REMEMBERED_OBJECT, read).await {
             Err(error) if error.is_not_found() => return Ok(Remembered::default()),
             reply => reply?,
@@ -30,7 +38,9 @@ impl MapStore {
                 key: object(),
                 why: "it has no version".to_owned(),
             })
-            .and_then(|version| Remembered::decode(version, &reply.data))
+            .and_then(|version| {
+                Remembered::decode(version, reply.omap.get(OVERFLOW_KEY).unwrap_or(&reply.data))
+            })
             .map_err(|source| StoreError::Record { object: object(), source })
     }
 
@@ -45,10 +55,20 @@ impl MapStore {
             create: edited.version == 0,
             compare: Vec::from_iter((edited.version > 0).then(|| xattr(edited.version))),
             set_xattrs: vec![xattr(edited.version + 1)],
-            data: Some(edited.encode().into()),
             ..Write::default()
         };
-        match self.inner.objects.write(REMEMBERED_OBJECT, write).await {
+        let (objects, encoded) = (&self.inner.objects, Bytes::from(edited.encode()));
+        let as_data = Write {
+            data: Some(encoded.clone()),
+            remove_omap: vec![OVERFLOW_KEY.to_owned()],
+            ..write.clone()
+        };
+        let mut written = objects.write(REMEMBERED_OBJECT, as_data).await;
+        if written.as_ref().is_err_and(|it| [Errno::ENOSPC, Errno::EDQUOT].contains(&it.errno())) {
+            let as_omap = Write { set_omap: vec![(OVERFLOW_KEY.to_owned(), encoded)], ..write };
+            written = objects.write(REMEMBERED_OBJECT, as_omap).await;
+        }
+        match written {
             Ok(()) => edited.version += 1,
             Err(it)
                 if it.is_exists()
@@ -61,6 +81,18 @@ impl MapStore {
             Err(error) => return Err(error.into()),
         }
         Ok(true)
+    }
+
+    /// Creates the object if it is missing. A full pool accepts changes of it, but not its creation.
+    ///
+    /// # Errors
+    /// As [`remembered`](Self::remembered).
+    pub async fn create_remembered(&self) -> Result<(), StoreError> {
+        let mut stored = self.remembered().await?;
+        if stored.version == 0 {
+            self.store_remembered(&mut stored).await?;
+        }
+        Ok(())
     }
 
     /// Applies `edit` to the stored restrictions, and retries on conflict. Returns their version.

@@ -70,12 +70,19 @@ def check_full_pool(cluster: clusters.Cluster, api: rest.Api) -> None:
 
     cluster.lus("lu", "create", DISK, "16M")
     cluster.lus("lu", "limit", DISK, "--iops", "100")
+    cluster.lus("target", "create", OLD)
+    cluster.lus("host", "add", OLD, WRITER)
+    cluster.lus("host", "auth", "set", OLD, WRITER)
     set_full(True)
-    api.refused(400, "DELETE", f"/disk/{DISK}", "cannot remember", preserve_image="true")
+    status, reply = api.ask("DELETE", f"/client/{OLD}/{WRITER}")
+    qa.require(status == 200 and not cluster.lus_json("host", "ls", OLD), f"the host keeps its access: {reply}")
     status, reply = api.ask("DELETE", f"/disk/{DISK}", preserve_image="false")
     qa.require(status == 200 and DISK not in cluster.lus("lu", "ls").stdout, f"the deleted disk stays in the map: {reply}")
     set_full(False)
-    qa.say("while .lus is full, a restricted disk can be deleted, but not detached")
+    status, reply = api.ask("PUT", f"/client/{OLD}/{WRITER}")
+    qa.require(status == 200 and WRITER in cluster.lus("host", "auth", "ls", OLD).stdout, f"the host returns without a secret: {reply}")
+    cluster.lus("target", "rm", OLD, REALLY)
+    qa.say("while .lus is full, a restricted disk can be deleted, and a removed host keeps its need for a secret")
 
 
 def check_cinder(cluster: clusters.Cluster, api: rest.Api) -> None:

@@ -6,6 +6,7 @@ mod lease;
 mod logins;
 mod records;
 mod released;
+mod remembered;
 mod replace;
 mod report;
 mod secrets;

@@ -194,7 +194,8 @@ pub(crate) fn eviction_warning(evicted: usize) -> Option<String> {
     })
 }
 
-/// Names the restrictions that could not be stored, as in a full pool. The removal goes on, because it may free space.
+/// Names the restrictions that could not be stored, as in a full pool that lacks their object. The removal goes on,
+/// because it may free space.
 ///
 /// # Errors
 /// An API client would lose a restriction that it cannot set again, and would not show the warning.
