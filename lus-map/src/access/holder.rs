@@ -25,7 +25,8 @@ pub enum Holder {
 pub struct Disk {
     /// Survives a migration, but not a removal after which the image is added as a new disk.
     pub id: LuId,
-    /// The image's ID, which survives a removal and a rename. A disk without an image has its name here.
+    /// The image's ID, which survives a removal and a rename. A disk without an image has its name here, and so has
+    /// one from another cluster, where its image had another ID.
     pub(super) storage: String,
     /// The name for messages.
     pub name: String,
@@ -52,11 +53,28 @@ pub(super) struct DiskIndex<'a> {
 
 impl<'a> DiskIndex<'a> {
     pub(super) fn new(map: &'a LusMap) -> Self {
-        Self { map, by_storage: map.lus().map(|lu| (storage(lu), lu)).collect() }
+        Self {
+            map,
+            by_storage: map.lus().flat_map(|lu| [(storage(lu), lu), (lu.name().to_string(), lu)]).collect(),
+        }
     }
 
     pub(super) fn find(&self, disk: &Disk) -> Option<&'a Lu> {
         self.map.lu(&disk.id).or_else(|| self.by_storage.get(&disk.storage).copied())
+    }
+
+    /// Returns `holder` as a second site can recognize it after a restore of this map: by its disk's name.
+    pub(super) fn for_other_site(&self, holder: &Holder) -> Holder {
+        let mut holder = holder.clone();
+        if let Holder::Mapping(.., disk) | Holder::Disk(disk) = &mut holder {
+            match self.find(disk) {
+                Some(lu) => (disk.id, disk.storage) = (lu.id, lu.name().to_string()),
+                // Another image has taken the name. A writable mapping must not count as one of that image.
+                None if self.by_storage.contains_key(&disk.name) => {}
+                None => disk.storage.clone_from(&disk.name),
+            }
+        }
+        holder
     }
 }
 

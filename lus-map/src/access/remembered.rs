@@ -76,15 +76,23 @@ impl Remembered {
     pub fn forget_disk(&mut self, lu: &Lu) {
         let gone = Disk::of(lu);
         self.retain(|holder, _| {
-            holder.disk().is_none_or(|it| it.id != gone.id && it.storage != gone.storage)
+            holder
+                .disk()
+                .is_none_or(|it| it.id != gone.id && it.storage != gone.storage && it.storage != gone.name)
         });
     }
 
     /// Adds the entries of a backup that gives the access `restored`. Of two entries the later one stays, unless the backup
     /// `is_foreign`: a second site only has what earlier restores left. Returns the same as [`add_removals`](Self::add_removals).
     pub fn merge(&mut self, saved: &Self, restored: &Access<'_>, is_foreign: bool) -> usize {
-        for (holder, removal) in saved.iter() {
-            if is_foreign || self.entries.get(holder).is_none_or(|own| own.when < removal.when) {
+        let disks = is_foreign.then(|| DiskIndex::new(restored.map));
+        // Two entries can become one at a second site, and the later one must stay.
+        let mut saved = Vec::from_iter(saved.iter());
+        saved.sort_by_key(|(_, it)| it.order());
+        for (holder, removal) in saved {
+            if let Some(disks) = &disks {
+                self.insert(disks.for_other_site(holder), removal.rules.clone(), removal.when);
+            } else if self.entries.get(holder).is_none_or(|own| own.when < removal.when) {
                 self.insert(holder.clone(), removal.rules.clone(), removal.when);
             }
         }
