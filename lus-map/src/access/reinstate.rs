@@ -1,13 +1,15 @@
 //! Gives returning hosts and disks their restrictions back, for clients that can neither state nor confirm them.
 //!
 //! Invariant: no host loses access that it had before the change, and no host gets the restriction of another.
+//! Limits only delay I/O, so a host gets them back even where they also cover its other disks.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use super::rules::common;
+use super::rules::{common, stricter};
 use super::{Access, Ended, Holder, Restriction};
 use crate::change::{Change, Draft, Refusal, together};
 use crate::increment::{Increment, Origin};
+use crate::limits::Limits;
 use crate::map::LusMap;
 use crate::model::{ALLOWED_MAX, Host, LunMapping, NETWORKS_MAX, READ_ONLY_WRITER};
 use crate::secrets::Subject;
@@ -68,7 +70,7 @@ pub fn reinstate(
 /// Whether `ended` is a limit that [`with_limits`] can give back.
 pub fn is_returning_limit(before: &Access<'_>, after: &Access<'_>, ended: &Ended) -> bool {
     matches!(ended.restriction, Restriction::Limits(_))
-        && place(before, after, ended).is_some_and(|it| is_unlimited(after.map, &it))
+        && place(before, after, ended).is_some_and(|it| takes_limits(after.map, &it))
 }
 
 /// Extends `change`, one of the steps of a file, by those of the returning `limits` whose host or disk exists after it.
@@ -79,17 +81,22 @@ pub fn with_limits(map: &LusMap, change: Change, limits: &[Ended]) -> Result<Cha
     let (Change::Make { increment, message }, false) = (&change, limits.is_empty()) else {
         return Ok(change);
     };
+    let mut wanted = BTreeMap::<&Holder, Limits>::new();
+    for it in limits {
+        if let Restriction::Limits(limits) = it.restriction {
+            let all = wanted.entry(&it.successor).or_default();
+            *all = stricter(*all, limits);
+        }
+    }
     let steps = [true, false].into_iter().map(|is_first| {
+        let wanted = &wanted;
         move |map: &LusMap, origin: &Origin| {
             if is_first {
                 return Ok(Change::Make { increment: increment.clone(), message: String::new() });
             }
             let mut draft = Draft::new(map, origin);
-            let mut seen = BTreeSet::new();
-            for it in
-                limits.iter().filter(|it| is_unlimited(map, &it.successor) && seen.insert(&it.successor))
-            {
-                restrict(&mut draft, map, &it.successor, &it.restriction);
+            for (holder, limits) in wanted {
+                restrict(&mut draft, map, holder, &Restriction::Limits(*limits));
             }
             draft.finish(String::new(), String::new())
         }
@@ -97,10 +104,10 @@ pub fn with_limits(map: &LusMap, change: Change, limits: &[Ended]) -> Result<Cha
     together(map, &increment.origin, &increment.why, message, steps)
 }
 
-/// Whether `holder` has an entry that can have limits, and has none.
-fn is_unlimited(map: &LusMap, holder: &Holder) -> bool {
+/// Whether `holder` has an entry that can take returning limits. A disk that returns with its own keeps those.
+fn takes_limits(map: &LusMap, holder: &Holder) -> bool {
     match holder {
-        Holder::Host(target, host) => map.host(target, host).is_some_and(|it| it.limits.is_none()),
+        Holder::Host(target, host) => map.host(target, host).is_some(),
         Holder::Disk(disk) => map.lu(&disk.id).is_some_and(|it| it.limits.is_none()),
         Holder::Target(_) | Holder::Mapping(..) => false,
     }
@@ -117,7 +124,9 @@ fn place(before: &Access<'_>, after: &Access<'_>, ended: &Ended) -> Option<Holde
         }
         (_, Holder::Target(target)) => is_unused(target),
         (_, Holder::Host(target, host)) => {
-            !before.map.admits(target, host) || before.view((target, Some(host))).next().is_none()
+            !ended.restriction.denies()
+                || !before.map.admits(target, host)
+                || before.view((target, Some(host))).next().is_none()
         }
         (_, Holder::Mapping(_, None, _)) => holder.host().is_none() && before.rules(successor).is_none(),
         (_, Holder::Mapping(..) | Holder::Disk(_)) => true,
@@ -144,7 +153,9 @@ fn restrict(draft: &mut Draft<'_>, map: &LusMap, place: &Holder, restriction: &R
                         (both(map.portals_of(&host), rule, NETWORKS_MAX)?, false);
                 }
                 Restriction::Tls => host.tls = true,
-                Restriction::Limits(limits) => host.limits = host.limits.is_none().then_some(*limits)?,
+                Restriction::Limits(limits) => {
+                    host.limits = Some(stricter(host.limits, *limits)).filter(|it| *it != host.limits)?
+                }
                 Restriction::Key | Restriction::HostList | Restriction::ReadOnly => return None,
             }
             host.update_min_writer();

@@ -167,6 +167,23 @@ pub(super) fn common(one: &[Network], other: &[Network]) -> Option<Vec<Network>>
     }
 }
 
+/// The lower value of each limit. A rate that only one side limits keeps that limit.
+pub(super) fn stricter(one: Limits, other: Limits) -> Limits {
+    if one.is_none() || other.is_none() {
+        return if one.is_none() { other } else { one };
+    }
+    let lower = |one: Option<NonZeroU64>, other| one.into_iter().chain(other).min();
+    Limits {
+        iops: lower(one.iops, other.iops),
+        bandwidth: lower(one.bandwidth, other.bandwidth),
+        read_iops: lower(one.read_iops, other.read_iops),
+        write_iops: lower(one.write_iops, other.write_iops),
+        read_bandwidth: lower(one.read_bandwidth, other.read_bandwidth),
+        write_bandwidth: lower(one.write_bandwidth, other.write_bandwidth),
+        burst_s: one.burst_s.min(other.burst_s),
+    }
+}
+
 fn rates(limits: Limits) -> [Option<NonZeroU64>; 6] {
     let Limits { iops, bandwidth, read_iops, write_iops, read_bandwidth, write_bandwidth, burst_s: _ } =
         limits;

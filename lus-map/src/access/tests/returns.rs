@@ -181,6 +181,53 @@ fn limits_and_portals_return() {
 }
 
 #[test]
+fn limits_follow_a_host_to_a_target_in_which_it_has_disks() {
+    let (other, host): (Iqn, _) = ("nqn.other".parse().unwrap(), host_name(0));
+    let old = LimitsUpdate { iops: Some(Some(100)), write_iops: Some(Some(80)), ..LimitsUpdate::default() };
+    let own = LimitsUpdate { iops: Some(Some(500)), write_iops: Some(Some(50)), ..LimitsUpdate::default() };
+    for (own, wanted) in [(LimitsUpdate::NONE, "100 IOPS, write 80 IOPS"), (own, "100 IOPS, write 50 IOPS")] {
+        let mut client = with_host(HostEntry { own: [Some(true), None], ..HostEntry::default() });
+        assert!(client.send(|map, origin| change::host::limit(map, origin, &target(), &host, &old)));
+        assert!(client.send(|map, origin| change::target::create(map, origin, &other, false)));
+        assert!(client.add_host(&other, 0) && client.attach(&other, Some(0), 1));
+        client.map = then(&client.map, |map, origin| change::host::limit(map, origin, &other, &host, &own));
+        client.remove_host(0);
+        assert!(client.attach(&other, Some(0), 0));
+        assert_eq!(client.map.host(&other, &host).unwrap().limits.to_string(), wanted);
+    }
+}
+
+#[test]
+fn second_site_recognizes_a_removed_disk_by_its_name_unless_another_image_has_taken_that() {
+    let add = |client: &mut Client, id, image_id: &str| {
+        let image = crate::ImageSpec::new("rbd", "", "0").unwrap();
+        let request = AddLu::new(lu_id(id), Backend::Rbd { image, image_id: image_id.to_owned() });
+        assert!(client.send(|map, origin| change::lu::add(map, origin, &request)));
+    };
+    let remove = |client: &mut Client| {
+        let name = disk_name(0).parse().unwrap();
+        assert!(client.send(|map, origin| change::lu::remove(map, origin, &name, true)));
+    };
+    // The image that has the disk's name at the time of the backup. "10" is the original.
+    for (in_backup, is_read_only) in [(None, true), (Some("10"), true), (Some("other"), false)] {
+        let mut client = with_host(HostEntry { own: [Some(false), None], ..HostEntry::default() });
+        client.remove_host(0);
+        remove(&mut client);
+        if let Some(image_id) = in_backup {
+            add(&mut client, 10, image_id);
+        }
+        let saved = std::mem::take(&mut client.remembered);
+        client.remembered.merge(&saved, &Access::new(&client.map, None), true);
+        if in_backup.is_some() {
+            remove(&mut client);
+        }
+        add(&mut client, 11, "mirrored");
+        assert!(client.add_host(&target(), 0) && client.attach(&target(), Some(0), 0));
+        assert_eq!(client.map.all_luns().any(|it| it.read_only), is_read_only, "{in_backup:?}");
+    }
+}
+
+#[test]
 fn late_cleanup_of_a_return_keeps_the_next_removal() {
     let mut client = with_host(HostEntry { rule: 1, ..HostEntry::default() });
     let (with, seen) = (client.map.clone(), client.remembered.version);

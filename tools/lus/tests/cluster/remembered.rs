@@ -74,6 +74,23 @@ fn remembered_limits_need_no_confirmation_and_return_unless_the_file_ends_them()
 }
 
 #[test]
+fn apply_gives_limits_back_in_a_target_in_which_the_host_has_disks() {
+    let (f, file) = (Fixture::new(), tempfile::NamedTempFile::new().unwrap());
+    let target = |name, disk, iops| json!({"name": name, "hosts": [{"name": HOST, "limits": {"iops": iops}, "luns": [disk]}]});
+    let disks = ["null:a", "null:b"].map(|name| json!({"name": name, "size": "4M"}));
+    let targets = [target(TARGET, "null:a", 100), target(RENAMED, "null:b", 500)];
+    apply(&f, &json!({"disks": disks, "targets": targets}), "").data();
+    run(&f, &format!("target rm {TARGET} --yes-i-really-mean-it"));
+    let returned = json!({"targets": [{"name": RENAMED, "hosts": [{"name": HOST, "luns": ["null:a"]}]}]});
+    fs::write(&file, returned.to_string()).unwrap();
+    let command = format!("apply -i {}", file.path().display());
+    let said = run(&f, &command);
+    assert!(said.contains("this keeps the limits (100 IOPS)"), "{said}");
+    assert_eq!(f.lus(&format!("host ls {RENAMED} -f json")).json()[0]["limits"]["iops"], 100);
+    assert!(run(&f, &command).contains("nothing to change"));
+}
+
+#[test]
 fn import_names_a_remembered_restriction_until_it_is_dropped() {
     let (f, dir) = (Fixture::new(), tempfile::tempdir().unwrap());
     let (file, disk) = (dir.path().join("gateway.json"), format!("{}/a", f.map_pool));
