@@ -100,6 +100,15 @@ impl ReportFile {
         Ok(Self { path, name })
     }
 
+    /// Fails now if the archive could not be created, for a command that writes it much later.
+    pub(crate) fn check_writable(&self) -> Result<()> {
+        let created = std::fs::File::create_new(&self.path).and_then(|_| std::fs::remove_file(&self.path));
+        created.map_err(|error| {
+            let errno = error.raw_os_error().map_or(Errno::EIO, Errno::from_raw);
+            Failure::new(errno, format!("cannot write {}: {error}; name another file", self.path.display()))
+        })
+    }
+
     pub(crate) fn path(&self) -> &Path {
         &self.path
     }

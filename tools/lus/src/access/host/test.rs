@@ -126,6 +126,7 @@ impl TestArgs {
             ));
         }
         let file = ReportFile::new(self.report.as_deref())?;
+        file.check_writable()?;
         let session = Session::open(global).await?;
         let reply = Box::pin(self.test(&session, subject, &file, global, execute)).await;
         session.close().await;
