@@ -1,5 +1,6 @@
 //! The messages between `lus host test` and the daemons.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -46,12 +47,24 @@ pub struct Observations {
     pub omitted: u64,
     /// The first and last time of the latest periods in which reads or writes kept succeeding, oldest first.
     pub busy_ms: Vec<(u64, u64)>,
+    /// The successful I/O of each host, by its name. Version 0.7 does not tell the hosts apart.
+    #[serde(default)]
+    pub hosts: Option<BTreeMap<String, HostIo>>,
     /// Whether the daemon knows [`SilenceRequest`]. Version 0.7 ignores it.
     #[serde(default)]
     pub can_silence: bool,
     /// The answer to a [`SilenceRequest`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub silence: Option<SilenceReport>,
+}
+
+/// The successful reads and writes of one host.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HostIo {
+    /// The number of reads and writes.
+    pub total: u64,
+    /// The number of writes.
+    pub writes: u64,
 }
 
 /// Asks one daemon instance to stop answering a host, and all daemons to watch for that host's next write. A repeated

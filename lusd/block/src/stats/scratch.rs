@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Instant;
 
 use lus_map::LuId;
-use lus_map::host_test::{CommandKind, Observations};
+use lus_map::host_test::{CommandKind, HostIo, Observations};
 use lusd_scsi::{SenseData, Status, opcode};
 use parking_lot::Mutex;
 
@@ -12,6 +12,8 @@ use parking_lot::Mutex;
 const DISKS_MAX: usize = 64;
 /// Maximum number of kinds of commands for each disk.
 const KINDS_MAX: usize = 256;
+/// Maximum number of hosts whose I/O is counted for each disk. It exceeds the size of any cluster of hosts.
+const HOSTS_MAX: usize = 256;
 /// A read or write extends the last busy period if it completes within this many milliseconds.
 const RESOLUTION_MS: u64 = 100;
 /// Number of busy periods that are kept: at least 50 s, while `lus host test` asks every second.
@@ -35,6 +37,7 @@ struct Disk {
     commands: BTreeMap<CommandKind, u64>,
     omitted: u64,
     busy_ms: VecDeque<(u64, u64)>,
+    hosts: BTreeMap<String, HostIo>,
     last_use_ms: u64,
 }
 
@@ -46,7 +49,7 @@ impl Table {
 
 impl ScratchDisks {
     /// Records the end of a host's command. `status` is `None` if the host has aborted it.
-    pub fn record(&self, lu: LuId, cdb: &[u8], status: Option<u8>, sense: &[u8], now: Instant) {
+    pub fn record(&self, lu: LuId, host: &str, cdb: &[u8], status: Option<u8>, sense: &[u8], now: Instant) {
         let [opcode, flags, ..] = *cdb else { return };
         let has_action =
             lusd_scsi::commands().iter().any(|row| row.opcode() == opcode && row.has_service_action);
@@ -74,6 +77,7 @@ impl ScratchDisks {
         }
         if status == Some(Status::Good as u8) && opcode::is_read_or_write(cdb) {
             disk.note_busy(now_ms);
+            disk.count_io(host, lusd_scsi::writes_medium(cdb));
         }
     }
 
@@ -82,7 +86,7 @@ impl ScratchDisks {
         let table = &mut *self.0.lock();
         let now_ms = table.millis(now);
         let Some(disk) = table.disks.get_mut(&lu) else {
-            return Observations { now_ms, ..Observations::default() };
+            return Observations { now_ms, hosts: Some(BTreeMap::new()), ..Observations::default() };
         };
         disk.last_use_ms = now_ms;
         Observations {
@@ -90,12 +94,21 @@ impl ScratchDisks {
             commands: disk.commands.iter().map(|(kind, count)| (*kind, *count)).collect(),
             omitted: disk.omitted,
             busy_ms: disk.busy_ms.iter().copied().collect(),
+            hosts: Some(disk.hosts.clone()),
             ..Observations::default()
         }
     }
 }
 
 impl Disk {
+    fn count_io(&mut self, host: &str, is_write: bool) {
+        if self.hosts.len() < HOSTS_MAX || self.hosts.contains_key(host) {
+            let io = self.hosts.entry(host.to_owned()).or_default();
+            io.total += 1;
+            io.writes += u64::from(is_write);
+        }
+    }
+
     fn note_busy(&mut self, now_ms: u64) {
         match self.busy_ms.back_mut() {
             // Shards read the clock before they take the lock, so times can arrive out of order.
@@ -116,7 +129,8 @@ mod tests {
 
     use super::*;
 
-    const WRITE: [u8; 2] = [0x2a, 0x08];
+    const HOST: &str = "web";
+    const WRITE: [u8; 10] = [0x2a, 0x08, 0, 0, 0, 0, 0, 0, 1, 0];
     const GOOD: Option<u8> = Some(Status::Good as u8);
 
     fn lu(number: usize) -> LuId {
@@ -128,10 +142,10 @@ mod tests {
         let (disks, start) = (ScratchDisks::default(), Instant::now());
         let at = |ms| start + Duration::from_millis(ms);
         for ms in [0, 90, 80, 180, 2000] {
-            disks.record(lu(1), &WRITE, GOOD, &[], at(ms));
+            disks.record(lu(1), HOST, &WRITE, GOOD, &[], at(ms));
         }
-        disks.record(lu(1), &WRITE, Some(Status::Busy as u8), &[], at(3000));
-        disks.record(lu(1), &[0xa3, 0x2a], GOOD, &[], at(3000));
+        disks.record(lu(1), HOST, &WRITE, Some(Status::Busy as u8), &[], at(3000));
+        disks.record(lu(1), HOST, &[0xa3, 0x2a], GOOD, &[], at(3000));
         let seen = disks.observations(lu(1), at(4000));
         assert_eq!((seen.now_ms, seen.busy_ms), (4000, vec![(0, 180), (2000, 2000)]));
         let counts: Vec<_> = seen.commands.iter().map(|(it, count)| (it.opcode, it.action, *count)).collect();
@@ -139,16 +153,29 @@ mod tests {
     }
 
     #[test]
+    fn io_is_counted_for_a_bounded_number_of_hosts() {
+        let (disks, now) = (ScratchDisks::default(), Instant::now());
+        disks.record(lu(1), HOST, &[0x28, 0, 0, 0, 0, 0, 0, 0, 1, 0], GOOD, &[], now);
+        for number in 0..2 * HOSTS_MAX {
+            disks.record(lu(1), &number.to_string(), &WRITE, GOOD, &[], now);
+        }
+        disks.record(lu(1), HOST, &WRITE, GOOD, &[], now);
+        disks.record(lu(1), HOST, &WRITE, None, &[], now);
+        let hosts = disks.observations(lu(1), now).hosts.unwrap();
+        assert_eq!((hosts.len(), hosts[HOST]), (HOSTS_MAX, HostIo { total: 2, writes: 1 }));
+    }
+
+    #[test]
     fn disks_kinds_and_periods_are_bounded_and_a_queried_disk_stays() {
         let (disks, start) = (ScratchDisks::default(), Instant::now());
         let at = |seconds| start + Duration::from_secs(seconds as u64);
         for number in 0..2 * PERIODS_MAX {
-            disks.record(lu(0), &WRITE, GOOD, &[], at(number));
-            disks.record(lu(0), &[number as u8, 0], None, &[], at(number));
+            disks.record(lu(0), HOST, &WRITE, GOOD, &[], at(number));
+            disks.record(lu(0), HOST, &[number as u8, 0], None, &[], at(number));
         }
         for number in 1..2 * DISKS_MAX {
             disks.observations(lu(0), at(9000 + number));
-            disks.record(lu(number), &WRITE, GOOD, &[], at(9000 + number));
+            disks.record(lu(number), HOST, &WRITE, GOOD, &[], at(9000 + number));
         }
         let seen = disks.observations(lu(0), at(10_000));
         assert_eq!((seen.commands.len(), seen.omitted, seen.busy_ms.len()), (KINDS_MAX, 4, PERIODS_MAX));

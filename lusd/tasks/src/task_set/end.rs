@@ -167,17 +167,14 @@ impl Tasks {
         if !is_scratch_name(&task.unit.name) {
             return;
         }
-        cx.service.block.stats.scratch_disks.record(task.unit.id, &task.cdb, status, sense, cx.now);
+        let host = &self.nexus.initiator().name;
+        cx.service.block.stats.scratch_disks.record(task.unit.id, host, &task.cdb, status, sense, cx.now);
         if status == Some(Status::Good as u8)
             && opcode::is_read_or_write(&task.cdb)
             && lusd_scsi::writes_medium(&task.cdb)
             && let Some(membership) = self.nexus.membership()
         {
-            cx.service.sessions.note_scratch_write(
-                task.unit.id,
-                &self.nexus.initiator().name,
-                membership.handle(),
-            );
+            cx.service.sessions.note_scratch_write(task.unit.id, host, membership.handle());
         }
     }
 }

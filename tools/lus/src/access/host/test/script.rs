@@ -170,12 +170,12 @@ pub(super) struct Script<'a> {
     traffic: Traffic,
     /// The state at the last poll.
     sample: Sample,
-    /// The number of successful writes at each of the last polls.
+    /// The number of the host's successful writes at each of the last polls.
     writes: VecDeque<u64>,
     /// The number of commands that have changed the disk, and the last poll that has found more.
     changes: u64,
     last_change: Option<Instant>,
-    /// True if no write has succeeded since a path fell silent.
+    /// True if no write of the host has succeeded since a path fell silent.
     is_stalled: bool,
     /// The daemons that have been up during the test, and whether all of them have answered the last poll.
     daemons: BTreeSet<DaemonId>,
@@ -279,15 +279,18 @@ impl<'a> Script<'a> {
                 self.traffic.add(response.daemon, response.up_from, sent_ms, report);
             }
         }
-        self.sample = self.traffic.sample(sent_ms);
-        let writes = self.traffic.commands().into_iter().filter(|(kind, _)| commands::is_good_write(*kind));
-        self.writes.push_front(writes.map(|(_, count)| count).sum());
+        let host = self.disk.subject.host.as_str();
+        self.sample = self.traffic.sample(host, sent_ms);
+        let writes = self.traffic.writes_of(host);
+        let has_written = self.writes.front().is_some_and(|before| writes > *before);
+        self.writes.push_front(writes);
         self.writes.truncate(RECENT_POLLS + 1);
         let changes = self.traffic.commands().into_iter().filter(|(kind, _)| commands::is_good_change(*kind));
         let changes: u64 = changes.map(|(_, count)| count).sum();
         if changes > std::mem::replace(&mut self.changes, changes) {
             self.last_change = Some(Instant::now());
-            self.is_stalled = false;
+            // In a group, the change may be another member's.
+            self.is_stalled &= self.disk.group.is_some() && !has_written;
         }
         // During a silence, the counters may still grow by writes from before it.
         if let Some(silence) = &self.silence {
@@ -352,9 +355,10 @@ impl<'a> Script<'a> {
         } else {
             ""
         };
+        let host = &subject.host;
         self.ask(&format!(
             "created the scratch disk {name}:\n  {identity}\n\n{notice}\
-             On the host:\n  \
+             On the host {host}:\n  \
              1. Rescan, and format that disk and no other.\n  \
              2. Copy some files to it, and note their checksums.\n  \
              3. Start a load that writes to it without a break.\n\
@@ -366,7 +370,7 @@ impl<'a> Script<'a> {
             if Instant::now() >= deadline {
                 return Ok(false);
             }
-            self.wait("steady writes").await?;
+            self.wait("steady writes of this host").await?;
         }
         Ok(true)
     }

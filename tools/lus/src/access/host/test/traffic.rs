@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use lus_map::host_test::{CommandKind, Observations};
+use lus_map::host_test::{CommandKind, HostIo, Observations};
 use serde::Serialize;
 
 use super::commands;
@@ -28,7 +28,7 @@ struct Instance {
     busy_ms: BTreeMap<u64, u64>,
 }
 
-/// The number of successful reads and writes through each daemon, up to a time.
+/// The number of the tested host's successful reads and writes through each daemon, up to a time.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Sample {
     pub(super) at_ms: u64,
@@ -42,6 +42,19 @@ pub(super) struct Split {
     pub(super) direct: u64,
     /// Sent to another daemon.
     pub(super) forwarded: u64,
+}
+
+impl Instance {
+    /// The I/O of `host`, or that of all hosts if the daemon is too old to tell them apart.
+    fn io_of(&self, host: &str) -> HostIo {
+        if let Some(hosts) = &self.latest.hosts {
+            return hosts.get(host).copied().unwrap_or_default();
+        }
+        let number = |is_wanted: fn(CommandKind) -> bool| {
+            self.latest.commands.iter().filter(|(kind, _)| is_wanted(*kind)).map(|(_, count)| count).sum()
+        };
+        HostIo { total: number(commands::is_good_io), writes: number(commands::is_good_write) }
+    }
 }
 
 impl Traffic {
@@ -67,11 +80,15 @@ impl Traffic {
         self.instances.values().map(|it| it.latest.omitted).sum()
     }
 
-    pub(super) fn sample(&self, at_ms: u64) -> Sample {
+    /// The number of successful writes of `host`, through all daemons.
+    pub(super) fn writes_of(&self, host: &str) -> u64 {
+        self.instances.values().map(|it| it.io_of(host).writes).sum()
+    }
+
+    pub(super) fn sample(&self, host: &str, at_ms: u64) -> Sample {
         let mut by_daemon = BTreeMap::<_, u64>::new();
         for ((daemon, _), instance) in &self.instances {
-            let io = instance.latest.commands.iter().filter(|(kind, _)| commands::is_good_io(*kind));
-            *by_daemon.entry(daemon.clone()).or_default() += io.map(|(_, count)| count).sum::<u64>();
+            *by_daemon.entry(daemon.clone()).or_default() += instance.io_of(host).total;
         }
         Sample { at_ms, by_daemon }
     }
@@ -150,7 +167,19 @@ mod tests {
         for (up_from, count) in [(1, 5), (1, 7), (9, 2)] {
             traffic.add("a".into(), up_from, 0, report(count));
         }
-        assert_eq!((traffic.commands()[&write], traffic.sample(0).through("a")), (9, 9));
+        assert_eq!((traffic.commands()[&write], traffic.sample("web", 0).through("a")), (9, 9));
+    }
+
+    #[test]
+    fn io_of_other_hosts_is_no_load() {
+        let write = CommandKind { opcode: 0x2a, action: 0, status: Some(0), sense: None };
+        let mut traffic = Traffic::default();
+        for (daemon, host, writes) in [("a", "web", 3), ("b", "other", 50)] {
+            let hosts = Some([(host.to_owned(), HostIo { total: writes + 1, writes })].into());
+            let report = Observations { commands: vec![(write, writes)], hosts, ..Observations::default() };
+            traffic.add(daemon.into(), 1, 0, report);
+        }
+        assert_eq!((traffic.writes_of("web"), traffic.sample("web", 0).total()), (3, 4));
     }
 
     #[test]

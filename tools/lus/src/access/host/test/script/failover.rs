@@ -1,9 +1,9 @@
 //! The failover step: the daemon that carries the host's I/O stops answering that host.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use lus_map::host_test::{SILENCE_LEASE, SilenceReport, SilenceRequest};
-use lus_map::{DaemonId, LusMap};
+use lus_map::{DaemonId, DaemonInstance, LusMap};
 use serde::Serialize;
 use tokio::time::Instant;
 
@@ -23,11 +23,9 @@ pub(crate) enum Untested {
     OldDaemon,
     NoLoad,
     OnePath,
-    /// The load comes from another member of the group.
-    OtherWriter,
     /// The host uses several paths at once, so a write elsewhere would prove nothing.
     SpreadLoad,
-    /// The test or the silence has ended early.
+    /// The test or the silence has ended early, or a daemon has failed meanwhile.
     Disturbed,
 }
 
@@ -91,6 +89,11 @@ impl Silence {
     }
 }
 
+fn eligible_instances(map: &LusMap) -> BTreeSet<(DaemonId, u64)> {
+    let key = |it: &DaemonInstance| (it.id.clone(), it.up_from.0);
+    map.daemons().filter(|it| it.is_eligible()).map(key).collect()
+}
+
 impl Script<'_> {
     /// Returns true if the step would pause other disks against the user's will.
     pub(super) fn lacks_consent(&self, map: &LusMap) -> bool {
@@ -122,14 +125,14 @@ impl Script<'_> {
         self.silence = Some(Silence { request, reports: BTreeMap::new() });
         self.is_stalled = true;
         let deadline = Instant::now() + limit + SILENCE_LEASE;
+        let eligible = eligible_instances(&map);
         let mut result = loop {
             let map = self.wait("the host to leave the silent path").await?;
+            // The silent path may now be the host's last one.
+            let has_lost_daemon = !eligible.is_subset(&eligible_instances(&map));
             match self.silence.as_ref().and_then(|it| it.result(&daemon, limit.as_millis() as u64)) {
-                // The daemons tell the writers apart only during a silence.
-                Some(Ok(Failover { resumed_ms: None, .. }))
-                    if self.disk.group.is_some() && self.polls_with_writes() >= STEADY_POLLS =>
-                {
-                    break Err(Untested::OtherWriter);
+                None | Some(Ok(Failover { resumed_ms: None, .. })) if has_lost_daemon => {
+                    break Err(Untested::Disturbed);
                 }
                 Some(result) => break result,
                 None if self.lacks_consent(&map) => break Err(Untested::OtherDisks),
@@ -137,6 +140,8 @@ impl Script<'_> {
                 None => {}
             }
         };
+        // A signal or an error during the next wait must not discard the result.
+        self.seen.failover.clone_from(&result);
         self.end_silence().await;
         if let Ok(failover) = &mut result {
             let deadline = Instant::now() + seconds(self.args.settle);

@@ -21,9 +21,6 @@ fn untested(why: Untested) -> Finding {
         Untested::OldDaemon => ("a daemon is too old", "upgrade all daemons, and repeat the test"),
         Untested::NoLoad => ("the host has not written steadily", KEEP_WRITING),
         Untested::OnePath => ("the host has no other path", "correct the paths, and repeat the test"),
-        Untested::OtherWriter => {
-            ("only other members of the group have written", "run the load on the named host alone")
-        }
         Untested::SpreadLoad => {
             ("the host does not keep to the optimized path", "correct that, and repeat the test")
         }
@@ -40,7 +37,7 @@ pub(super) fn judge(seen: &Evidence) -> Finding {
     let gave_up = match failover.gave_up_ms {
         Some(ms) => format!("gave up after {}", seconds(ms)),
         None if seen.paths.floating_portals.is_empty() => "kept the connection".to_owned(),
-        None => "left the reset to the floating portal".to_owned(),
+        None => "waited for the floating portal's reset".to_owned(),
     };
     let (start, limit) =
         (format!("lus.{} fell silent; the host {gave_up}", failover.silenced), failover.limit_ms / 1000);
