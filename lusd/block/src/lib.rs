@@ -13,6 +13,7 @@ pub mod barrier;
 pub mod cancel;
 pub mod copy;
 pub mod erase;
+pub mod forward_progress;
 pub mod gate;
 pub mod job;
 pub mod lu;

@@ -16,6 +16,7 @@ use tracing::error;
 
 use crate::backend::{Backend, Preparation, SharedBackend};
 use crate::barrier::{BarrierLog, BarrierReport};
+use crate::forward_progress::ForwardProgress;
 use crate::gate::{Gate, LuEpoch};
 use crate::qos::Throttle;
 use crate::reserve::queue::PrRequestQueue;
@@ -46,6 +47,8 @@ pub struct Unit {
     pub barriers: BarrierLog,
     /// Shows whether commands are waiting for the LU to get an owner.
     pub waiters: OwnerWaiters,
+    /// Shows whether the commands that this daemon forwards for the LU stand still.
+    pub forward_progress: ForwardProgress,
     backend: ArcSwapOption<Box<dyn Backend>>,
     /// Id of the data pool, or [`NO_POOL`] while it is unknown.
     data_pool: AtomicI64,
@@ -95,6 +98,7 @@ impl Unit {
             errors: Errors::default(),
             uses: UseHistory::default(),
             waiters: OwnerWaiters::default(),
+            forward_progress: ForwardProgress::new(lusd_common::clock::now()),
             backend: ArcSwapOption::empty(),
             data_pool: AtomicI64::new(NO_POOL),
             reads_into_buffers: AtomicBool::new(false),

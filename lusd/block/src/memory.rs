@@ -12,6 +12,8 @@
 //! - The backlog: `lus_connection_memory` again, and across the daemon `BACKLOG_EIGHTHS` of what its pool could get.
 //! - Each unresponsive LU: half of the daemon's limit, a quarter of the connection's, and no access to the reserve.
 //!   Other LUs in its pool keep working.
+//! - An LU that is unresponsive or [stalled](crate::forward_progress) keeps backlog only while its pool stays an eighth
+//!   below the limits for backlog and for buffers. The pool's other LUs thus find memory, and displace that backlog.
 //!
 //! Memory held by a slow operation is set aside: it still counts against the daemon, but no longer against its pool.
 //!
@@ -38,6 +40,8 @@ pub const RESERVE_BYTES: usize = 2 * lusd_scsi::MAX_TRANSFER_BYTES as usize;
 /// For allocations that can wait (read buffers and R2T data), the LUs of one Ceph pool may use at most this multiple of
 /// the buffer memory that remains free. A single pool thus gets three quarters of the daemon's budget.
 const DEFERRABLE_RATIO: usize = 3;
+/// The same limit, in eighths of the memory that other pools leave.
+const DEFERRABLE_EIGHTHS: usize = 8 * DEFERRABLE_RATIO / (DEFERRABLE_RATIO + 1);
 /// For allocations that cannot wait (immediate and unsolicited data), the LUs of one Ceph pool may use at most this
 /// multiple of the buffer memory that remains free. A single pool thus gets seven eighths of the daemon's budget.
 const IMMEDIATE_RATIO: usize = 7;
@@ -294,10 +298,19 @@ impl Share {
         (self.daemon.limit + self.pool.used.load(SeqCst)).saturating_sub(self.daemon.used())
     }
 
+    /// Returns true if, with `bytes` more backlog, the Ceph pool stays an eighth below its limits for backlog and for
+    /// allocations that can wait.
+    #[cold]
+    pub fn leaves_headroom(&self, bytes: usize) -> bool {
+        let eighth = self.available() / 8;
+        self.pool.backlog.load(SeqCst).saturating_add(bytes) <= eighth * (BACKLOG_EIGHTHS - 1)
+            && self.pool.used.load(SeqCst).saturating_add(bytes) <= eighth * (DEFERRABLE_EIGHTHS - 1)
+    }
+
     /// Returns true if a buffer fits into the eighth that the backlog must leave. Other pools may have grown since the
     /// backlog was admitted, and it would then prevent its own drain.
     #[cold]
-    fn drains_backlog(&self, bytes: usize) -> bool {
+    pub fn fits_beside_backlog(&self, bytes: usize) -> bool {
         let buffers = self.pool.used.load(SeqCst).saturating_sub(self.pool.backlog.load(SeqCst));
         buffers.saturating_add(bytes) <= self.available() / 8
     }
@@ -325,7 +338,7 @@ impl Share {
         }
         let daemon = &self.daemon;
         let may_have = daemon.may_have(&self.pool, bytes, times)
-            || account == Account::Buffer && self.drains_backlog(bytes);
+            || account == Account::Buffer && self.fits_beside_backlog(bytes);
         if !may_have || !DataMemory::take(&daemon.used, daemon.limit, bytes) {
             self.counter(account).fetch_sub(bytes, SeqCst);
             self.refused.store(true, SeqCst);

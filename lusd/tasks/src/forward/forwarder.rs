@@ -394,6 +394,7 @@ impl Forwarder {
                 unit.waiters.report(urgency_of(&command.cdb));
                 tokio::time::sleep_until(until.min(tokio::time::Instant::now() + PARTITION_POLL_INTERVAL))
                     .await;
+                unit.forward_progress.note_wait(clock::now());
             }
         };
         tokio::select! {
@@ -467,6 +468,7 @@ impl Forwarder {
             let _search = LookupGuard::begin(&cache);
             let found = self.probe_peers(unit, lun).await;
             cache.unknown_since.set(None);
+            unit.forward_progress.end_stall();
             if cache.last_found.replace(found.clone()) != found {
                 cache.owner_changed.set(true);
             }

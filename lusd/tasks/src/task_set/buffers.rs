@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use lusd_block::memory::{Charge, PoolId, Share};
 use lusd_sam::Transport;
-use lusd_scsi::Status;
+use lusd_scsi::{Lun, Status};
 use smallvec::SmallVec;
 
 use super::context::TaskContext;
@@ -50,9 +50,26 @@ impl Task {
         self.plan.is_some() && self.unit.slow_ops.is_unresponsive()
     }
 
-    /// Returns true if the task waits for an unresponsive LU with memory that other commands lack.
-    pub(super) fn withholds_memory(&self) -> bool {
-        self.hangs_here() && self.charge.as_ref().is_some_and(|it| it.bytes() > 0 && it.share().is_tight())
+    /// Returns true if the task is to be forwarded, and its LU has no owner or hangs there.
+    fn is_stalled(&self, now: Instant) -> bool {
+        self.plan.is_none() && self.unit.forward_progress.is_stalled(now)
+    }
+
+    /// Returns true if the task waits for an unresponsive or stalled LU with memory that other LUs may need. An ordinary
+    /// failover ends before a task is overdue.
+    pub(super) fn withholds_memory(&self, cx: &TaskContext<'_, impl Transport>) -> bool {
+        (self.hangs_here() || self.is_stalled(cx.now) && cx.is_overdue(self.stamp.timeout_start))
+            && self.charge.as_ref().is_some_and(|it| it.bytes() > 0 && !it.share().leaves_headroom(0))
+    }
+
+    /// Reserves memory for the unsolicited data of a write that waits for its buffer.
+    #[cold]
+    fn try_charge_backlog(&self, share: &Arc<Share>, now: Instant) -> Option<Charge> {
+        let bytes = self.unsolicited_bytes();
+        if bytes > 0 && self.is_stalled(now) && !share.leaves_headroom(bytes) {
+            return None;
+        }
+        share.try_charge_backlog(bytes, self.hangs_here())
     }
 }
 
@@ -75,7 +92,9 @@ impl Tasks {
         cx: &TaskContext<'_, impl Transport>,
     ) -> Result<(), Halt> {
         let share = cx.memory.of(task.unit.data_pool());
-        let whole = if task.lacks_only_unsolicited() {
+        let whole = if self.yields_to_other_lus(task, &share, cx) {
+            None
+        } else if task.lacks_only_unsolicited() {
             try_charge_now(task, &share)
         } else if task.stamp.is_throttled
             || task.request_bytes() > 0
@@ -89,7 +108,7 @@ impl Tasks {
         } else {
             try_charge_now(task, &share)
         };
-        let charge = whole.or_else(|| share.try_charge_backlog(task.unsolicited_bytes(), task.hangs_here()));
+        let charge = whole.or_else(|| task.try_charge_backlog(&share, cx.now));
         task.add_charge(charge.ok_or_else(|| self.lack_of_memory(task, cx))?);
         Ok(())
     }
@@ -144,9 +163,38 @@ impl Tasks {
     ) -> Option<Charge> {
         match task.plan {
             Some(_) if task.unit.slow_ops.is_unresponsive() => share.try_charge_unresponsive(task.missing),
-            None if self.exceeds_share_of_slow_lu(task, cx) => None,
+            None if self.yields_to_other_lus(task, share, cx) || self.exceeds_share_of_slow_lu(task, cx) => {
+                None
+            }
             _ => share.try_charge_deferrable(task.missing),
         }
+    }
+
+    /// Returns true if a forwarded command must wait for its buffer, because its LU would only hold on to it. The limits
+    /// of a connection do not suffice, because many connections may use that LU.
+    #[inline]
+    fn yields_to_other_lus(&self, task: &Task, share: &Share, cx: &TaskContext<'_, impl Transport>) -> bool {
+        task.plan.is_none()
+            && if task.missing > SMALL_BUFFER_BYTES {
+                !share.fits_beside_backlog(task.missing)
+            } else {
+                task.is_stalled(cx.now) && !share.leaves_headroom(task.missing)
+            }
+            && self.is_behind_stalled_command(task, cx)
+    }
+
+    /// Returns true if the task's LU is stalled or has no known owner, and an older command for it has a buffer. Each
+    /// connection needs one such command, which searches for the owner and detects the end of the stall.
+    #[cold]
+    fn is_behind_stalled_command(&self, task: &Task, cx: &TaskContext<'_, impl Transport>) -> bool {
+        let unit = &task.unit;
+        (task.is_stalled(cx.now) || self.forwarder(unit, cx).is_some_and(|it| it.is_owner_unknown(&unit.id)))
+            && self.table.iter().any(|(other, state)| {
+                matches!(state, State::Forwarded | State::Waiting(Wait::DataOut, _))
+                    && other.is_for(unit)
+                    && other.charged() > 0
+                    && other.stamp.accepted <= task.stamp.accepted
+            })
     }
 
     /// Returns true if a forwarded command may wait long, for QoS or for an owner, and older ones hold its LU's share.
@@ -203,6 +251,9 @@ impl Tasks {
     fn charge_in_order(&mut self, cx: &mut TaskContext<'_, impl Transport>) {
         // Local tasks queue by Ceph pool and by whether their LU is unresponsive. These queues have a task that must go first.
         let mut exhausted: SmallVec<[(PoolId, bool); 4]> = SmallVec::new();
+        // The LUN, opcode and size of forwarded tasks that got no memory. Newer ones that are no smaller would get none
+        // either, and each attempt may scan the table.
+        let mut denied: SmallVec<[(Lun, u8, usize); 4]> = SmallVec::new();
         let (mut requested, requested_max) = (self.requested_bytes(), self.request_limit.bytes(cx.now));
         for tag in self.table.select(|_, state| matches!(state, State::Waiting(Wait::Memory, _))) {
             let Some((task, _)) = self.table.get(tag) else { continue };
@@ -217,14 +268,20 @@ impl Tasks {
                 .charge
                 .as_ref()
                 .map_or_else(|| cx.memory.of(task.unit.data_pool()).clone(), |it| it.share().clone());
+            let is_denied = queue.is_none()
+                && denied.iter().any(|&(lun, opcode, bytes)| {
+                    lun == task.lun && opcode == task.cdb[0] && bytes <= task.missing
+                });
             let more = match queue {
                 // A new write would get this memory too.
                 _ if task.lacks_only_unsolicited()
+                    && !self.yields_to_other_lus(task, &share, cx)
                     && let Some(more) = try_charge_now(task, &share) =>
                 {
                     Some(more)
                 }
                 Some(queue) if exhausted.contains(&queue) => None,
+                None if is_denied => None,
                 Some((_, false)) => {
                     self.try_charge_rest(task, &share, cx).or_else(|| share.try_reserve(task.missing))
                 }
@@ -232,6 +289,9 @@ impl Tasks {
             };
             let Some(more) = more else {
                 exhausted.extend(queue.filter(|queue| !exhausted.contains(queue)));
+                if queue.is_none() && !is_denied {
+                    denied.push((task.lun, task.cdb[0], task.missing));
+                }
                 self.table.lacks_memory = true;
                 continue;
             };

@@ -231,6 +231,11 @@ impl Tasks {
             ForwardOutcome::Response(answer) => {
                 if [Status::TaskSetFull as u8, Status::Busy as u8].contains(&answer.status) {
                     self.qos.shrink_window(&task.unit, cx);
+                } else if answer.status == Status::Good as u8
+                    && task.write_len > 0
+                    && opcode::is_read_or_write(&task.cdb)
+                {
+                    task.unit.forward_progress.note_write(cx.now);
                 }
                 Err(End::Relayed(answer))
             }
@@ -289,7 +294,7 @@ impl Tasks {
     }
 
     /// Keeps the owners of long-waiting changes informed that the host still answers. If it does not, cancels its
-    /// EXTENDED COPY commands, whose owners cannot detect the silence.
+    /// EXTENDED COPY commands, whose owners cannot detect the silence. Also reports overdue writes.
     #[cold]
     pub(super) fn supervise_forwarded(&mut self, cx: &mut TaskContext<'_, impl Transport>) {
         let controller = self.nexus.origin().controller();
@@ -298,6 +303,9 @@ impl Tasks {
         let (mut reported, mut next_report) = (Vec::<&Arc<Unit>>::new(), None);
         for (task, attempt) in self.attempts().filter(|(task, _)| task.may_change()) {
             next_report = Some(cx.now + ANSWER_REPORT_INTERVAL);
+            if cx.is_overdue(attempt.sent) && opcode::is_read_or_write(&task.cdb) {
+                task.unit.forward_progress.note_wait(cx.now);
+            }
             if task.is_copy()
                 && !attempt.cancel.is_cancelled()
                 && is_older(cx.since, copy_ping_age(cx.stall_bound()), cx.now)

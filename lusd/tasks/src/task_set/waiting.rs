@@ -34,7 +34,7 @@ impl Tasks {
                 is_older(since, input_pause_max(cx.stall_bound()), cx.now).then_some(Refusal::Memory)
             }
             Wait::Quota => has_expired.then_some(Refusal::Qos),
-            Wait::Memory => (has_expired || task.withholds_memory()).then_some(Refusal::Memory),
+            Wait::Memory => (has_expired || task.withholds_memory(cx)).then_some(Refusal::Memory),
             Wait::DataOut | Wait::Capacity(_) | Wait::Order => None,
             // An iSCSI host that ignores pings can only prove itself by acknowledging a refusal.
             Wait::Role | Wait::Host => {

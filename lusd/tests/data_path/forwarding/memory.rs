@@ -170,3 +170,109 @@ fn connection_requests_more_while_its_link_delivers_more() {
         assert_eq!(host.r2ts.len(), requests);
     }
 }
+
+/// The first burst of [`scaled_down_cluster`].
+const SMALL_BURST: usize = 16 << 10;
+
+/// The default memory limits, scaled down by 16. Daemon 1 owns a second disk.
+fn scaled_down_cluster() -> Cluster {
+    let mut cluster = Cluster::start(&limits().with(|limits| {
+        limits.buffers.connection = 128 * SMALL_BURST;
+        limits.buffers.total = 32 * limits.buffers.connection;
+    }));
+    cluster.add_disk(1);
+    cluster
+}
+
+fn session_with_small_burst(gateway: &Gateway, number: usize) -> Initiator {
+    gateway.session_of(&format!("{HOST}{number}"), &format!("FirstBurstLength={SMALL_BURST}\0"))
+}
+
+fn submit_large_writes(host: &mut Initiator, lun: u16, count: u32) -> Vec<u32> {
+    let data = vec![1; 8 * SMALL_BURST];
+    (0..count).map(|i| host.submit(&Command::write(i * 256, &data).on(lun).immediate(SMALL_BURST))).collect()
+}
+
+/// Opens `count` sessions at daemon 1, calls `fault`, and fills their queues with writes for the first disk.
+fn fill_queues(cluster: &Cluster, count: usize, fault: impl FnOnce(&mut [Initiator])) -> Vec<Initiator> {
+    let mut hosts = Vec::from_iter((0..count).map(|i| session_with_small_burst(&cluster.gateways[1], i)));
+    fault(&mut hosts);
+    let paused = clock::pause();
+    let fill = |mut host: Initiator| {
+        submit_large_writes(&mut host, 0, 127);
+        host.ping();
+        host
+    };
+    let hosts = hosts.into_iter().map(fill).collect();
+    drop(paused);
+    clock::coarsely(|| clock::pass(Duration::from_secs(5)));
+    hosts
+}
+
+/// Leaves the first disk without an owner, which the sessions learn through a path check.
+fn suspend(cluster: &Cluster, hosts: &mut [Initiator]) {
+    cluster.gateways[0].runtime.block_on(cluster.units[0].stop(AccessState::Standby));
+    for host in hosts {
+        host.submit(&Command::test_unit_ready());
+    }
+    clock::pass(5 * clock::STEP);
+}
+
+/// The second disk must get buffers for several writes at once, and hold a full window without a refusal.
+fn assert_second_disk_is_unaffected(cluster: &Cluster) {
+    let mut host = session_with_small_burst(&cluster.gateways[1], 100);
+    host.answers_r2t = false;
+    let writes = submit_large_writes(&mut host, 1, 128);
+    host.assert_stays_quiet();
+    assert!(host.r2ts.len() >= 12, "only {} writes got a buffer", host.r2ts.len());
+    for r2t in std::mem::take(&mut host.r2ts) {
+        host.answer_r2t(&r2t);
+    }
+    host.answers_r2t = true;
+    for write in writes {
+        host.answer(write).good();
+    }
+}
+
+#[test]
+fn full_queues_for_a_disk_without_an_owner_leave_memory_for_another_disk() {
+    let cluster = scaled_down_cluster();
+    let _hosts = fill_queues(&cluster, 24, |hosts| suspend(&cluster, hosts));
+    assert_second_disk_is_unaffected(&cluster);
+}
+
+#[test]
+fn full_queues_for_a_disk_that_hangs_at_its_owner_leave_a_forwarders_memory_for_another_disk() {
+    let cluster = scaled_down_cluster();
+    let _hosts = fill_queues(&cluster, 20, |_| cluster.hang.begin(0..u64::MAX));
+    assert_second_disk_is_unaffected(&cluster);
+    cluster.end_hang(0);
+}
+
+#[test]
+fn sixteen_full_queues_wait_for_the_next_owner_without_a_refusal() {
+    let cluster = scaled_down_cluster();
+    let mut hosts = fill_queues(&cluster, 16, |hosts| suspend(&cluster, hosts));
+    for host in &mut hosts {
+        host.assert_quiet();
+    }
+}
+
+/// No timeout ends these connections, as for hosts that read just fast enough to avoid one.
+#[test]
+fn sixteen_hosts_that_do_not_read_their_data_leave_memory_for_another_host() {
+    let cluster = scaled_down_cluster();
+    let gateway = &cluster.gateways[1];
+    let mut hosts = Vec::from_iter((0..16).map(|i| session_with_small_burst(gateway, i)));
+    for host in &mut hosts {
+        host.shrink_receive_buffer();
+        for i in 0..128 {
+            host.submit(&Command::read(i * 256, 256).on(1));
+        }
+    }
+    let tasks = &gateway.service.tasks;
+    until("the reads hold their memory", || {
+        tasks.memory.used() >= hosts.len() * tasks.buffers.connection / 2
+    });
+    assert_second_disk_is_unaffected(&cluster);
+}

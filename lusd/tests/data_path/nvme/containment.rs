@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use lus_load::nvme::request::{Request, op};
+use lusd_scsi::AccessState;
 use lusd_tasks::forward::PARTITION_TIMEOUT;
 
-use super::host::{ANA_LOG, NON_OPTIMIZED, OPTIMIZED, deallocate, status, write};
+use super::host::{ANA_LOG, NON_OPTIMIZED, OPTIMIZED, deallocate, read, status, write};
 use super::{FORWARDER, Fabric, OWNER};
 use crate::clock;
 
@@ -102,4 +103,26 @@ fn hung_writes_give_up_half_of_a_full_queue_only_if_another_namespace_needs_it()
         assert_eq!(failed.count(), freed, "daemon {daemon} with {namespaces} namespaces");
         fabric.cluster.end_hang(OWNER);
     }
+}
+
+#[test]
+fn queues_for_a_namespace_without_an_owner_leave_memory_for_another_namespace() {
+    const BLOCKS: u32 = 256;
+    let fabric = Fabric::with_limits(|limits| {
+        limits.buffers.connection = 2 << 20;
+        limits.buffers.total = 8 << 20;
+    });
+    let mut hosts = [(); 14].map(|()| fabric.host(FORWARDER));
+    let cluster = &fabric.cluster;
+    cluster.gateways[OWNER].runtime.block_on(cluster.units[OWNER].stop(AccessState::Standby));
+    for host in &mut hosts {
+        for _ in 0..8 {
+            host.submit(read(0, BLOCKS));
+        }
+        host.serve_for(2 * clock::STEP);
+    }
+    let (mut other, begun) = (fabric.other_host(FORWARDER), clock::now());
+    other.good(read(0, BLOCKS).dword(1, 2));
+    assert!(clock::since(begun) < Duration::from_secs(1), "{:?}", clock::since(begun));
+    assert!(hosts.iter().all(|host| host.io.queue.responses.is_empty()));
 }
