@@ -17,7 +17,8 @@ use crate::directory::MIRRORING;
 use crate::mirror_guard::{follows_kept_snapshot, sync_point};
 use crate::{Error, Image, ImageUpdates, Pool, ReadOp, Result, SnapshotEntry, WriteOp};
 
-/// Begins the omap key of a record. The snapshot's ID follows. The value comes from [`copies`].
+/// Begins the omap key of a record. The snapshot's ID follows. The value comes from [`copies`], and is empty if the image
+/// had none.
 const RECORD_PREFIX: &str = "lus_untrimmed_";
 /// The omap key that `rbd_mirroring` has while the pool's mirroring is enabled.
 const MODE_KEY: &str = "mirror_mode";
@@ -97,14 +98,24 @@ fn parse_trim_queue(text: &str, pool_id: i64) -> Option<Vec<Range<u64>>> {
     queue.trim_matches(['[', ']']).split_terminator(',').map(interval).collect()
 }
 
+/// Splits removed snapshots into the untrimmed and the trimmed ones. Without a queue, none is known to be trimmed.
+fn split_by_queue(ids: impl Iterator<Item = u64>, queue: Option<&[Range<u64>]>) -> (Vec<u64>, Vec<u64>) {
+    ids.partition(|id| queue.is_none_or(|queue| queue.iter().any(|range| range.contains(id))))
+}
+
 impl Image {
     /// Marks the image for a resync whenever a full copy meets an untrimmed snapshot. The image's owner runs this, and drops
     /// the future before it closes the image. `pool` is the image's pool.
     pub async fn watch_full_copies(&self, pool: &Pool) {
-        let mut updates = self.watch_update();
+        let (mut updates, mut has_failed) = (self.watch_update(), false);
         loop {
-            if let Err(error) = self.watch_until_trimmed(pool, &mut updates).await {
-                tracing::debug!("cannot check for untrimmed snapshots, retrying: {error}");
+            let result = self.watch_until_trimmed(pool, &mut updates).await;
+            // A single failure is normal when the owner is fenced.
+            let is_repeated = std::mem::replace(&mut has_failed, result.is_err());
+            if let Err(error) = result {
+                if is_repeated {
+                    tracing::warn!("cannot check the mirror for an early full copy, retrying: {error}");
+                }
                 sleep(TRIM_POLL).await;
             } else if updates.next().await.is_none() {
                 return;
@@ -139,10 +150,12 @@ impl Image {
                 |id: &u64| (is_copying || is_new(id)) && *id < end && follows_kept_snapshot(&entries, &[*id]);
             let mut pause = PEER_POLL;
             if removed.keys().any(is_copied) || Instant::now() >= next_query {
-                let queue = pool.trim_queue(self.id()).await?;
+                let queue = pool.trim_queue(self.id()).await;
+                if let Err(error) = &queue {
+                    tracing::warn!("cannot tell whether removed snapshots are trimmed: {error}");
+                }
                 next_query = Instant::now() + TRIM_POLL;
-                let (untrimmed, trimmed): (Vec<u64>, Vec<u64>) =
-                    removed.keys().copied().partition(|id| queue.iter().any(|range| range.contains(id)));
+                let (untrimmed, trimmed) = split_by_queue(removed.keys().copied(), queue.as_deref().ok());
                 // Without an owner, nobody has seen whether the trim or the copy came first.
                 if untrimmed.iter().any(is_copied) || (!was_watched && trimmed.iter().any(is_copied)) {
                     // The ID tells a resync that went wrong from the copy that it was to repair.
@@ -191,6 +204,12 @@ mod tests {
         assert!(!has_new_copy(record.as_bytes(), &of(".mirror.primary.g.2", "b")));
         assert!(has_new_copy(record.as_bytes(), &of(".mirror.primary.g.2", "bc")));
         assert!(has_new_copy(record.as_bytes(), &of(".mirror.primary.h.2", "a")));
+    }
+
+    #[test]
+    fn snapshot_counts_as_untrimmed_if_the_queue_is_unreadable() {
+        assert_eq!(split_by_queue(4..7, Some(&[1..2, 5..6])), (vec![5], vec![4, 6]));
+        assert_eq!(split_by_queue(4..7, None), (vec![4, 5, 6], vec![]));
     }
 
     #[test]
