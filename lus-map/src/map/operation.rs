@@ -116,14 +116,11 @@ impl Operation {
                 ..row(&[Snapshot, Clone, Grow], &[Trashed, Migrating, RbdMigration])
             },
             // During a migration, librbd's flatten copies nothing from the parent, yet still detaches the image from
-            // the parent.
+            // the parent. A second flatten could detach it while the first one's copy-ups are in flight.
             Flatten => Rule {
                 ancestors: CHANGING,
                 descendants: CHANGING,
-                ..row(
-                    &[Snapshot, RemoveSnapshot, Flatten, Grow, Rename, Reacquire],
-                    &[Migrating, RbdMigration],
-                )
+                ..row(&[Snapshot, RemoveSnapshot, Grow, Rename, Reacquire], &[Migrating, RbdMigration])
             },
             Grow => row(&[Snapshot, RemoveSnapshot, Clone, Flatten, Migrate, Rename], &[Switching]),
             // A migration's source image keeps its size, so data cut off by a shrink would reappear.
@@ -366,7 +363,8 @@ pub fn check(map: &LusMap, lu: &Lu, operation: Operation, observed: &Observed) -
     }
     for (relation, other, state) in &observed.states {
         let refused = match (relation, state) {
-            (Relation::Itself, State::Busy(kind)) => !rule.concurrent.contains(kind),
+            // Only a repeated command removes the mark that an interrupted one has left on the image.
+            (Relation::Itself, State::Busy(kind)) => *kind != operation && !rule.concurrent.contains(kind),
             _ => states_of(*relation).contains(state),
         };
         if refused {

@@ -4,6 +4,9 @@
 //! fenced in between, the object map lists an object that does not exist. Reads still find the parent's data, but a
 //! flatten skips the object, so the data is lost once the parent is detached (Ceph tracker 68998).
 //! [`Image::finish_copyups`] must therefore run before each attempt to flatten.
+//!
+//! No other flatten may run meanwhile. Once the parent is detached, a trim removes its object, and an OSD cannot tell
+//! that object from one that a late copy-up has to create.
 
 use lusd_ceph_sys as sys;
 use tokio::task::JoinSet;
@@ -65,8 +68,32 @@ impl Pool {
 }
 
 impl Image {
-    /// Copies up the objects that the object map lists but that do not exist. `pool` holds the image's header and
-    /// `data` its data objects.
+    /// Returns the objects that the object map lists but that do not exist, if they overlap the parent. `pool` holds the
+    /// image's header and `data` its data objects.
+    ///
+    /// # Errors
+    /// Any RADOS or librbd error.
+    pub async fn unfinished_copyups(&self, pool: &Pool, data: &Pool) -> Result<Vec<u64>> {
+        let (header, overlap) = (pool.image_header(self.id(), &[]).await?, self.overlap().await?);
+        let count = header.layout.stripe_count;
+        let objects = overlap.div_ceil(header.layout.object_size * count) * count;
+        let (map, bytes) = (format!("rbd_object_map.{}", self.id()), objects.div_ceil(STATES_PER_BYTE));
+        let reads_parent =
+            |number: &u64| stripe_units(&header, *number).next().is_some_and(|at| at < overlap);
+        let mut unfinished = Vec::new();
+        for at in (0..bytes.div_ceil(MAP_CHUNK)).map(|chunk| chunk * MAP_CHUNK) {
+            let read = ReadOp::new().read(MAP_HEADER_BYTES + at, MAP_CHUNK.min(bytes - at) as usize);
+            let states = match pool.read(&map, read).await {
+                Err(error) if error.is_not_found() => break,
+                reply => reply?.data,
+            };
+            let numbers = listed(&states, at * STATES_PER_BYTE).filter(reads_parent).collect();
+            unfinished.extend(missing(data, &header, numbers).await?);
+        }
+        Ok(unfinished)
+    }
+
+    /// Copies up the objects of [`Self::unfinished_copyups`].
     ///
     /// The image's visible content does not change, so no lock is needed and hosts may keep writing.
     ///
@@ -74,30 +101,18 @@ impl Image {
     /// Any RADOS or librbd error.
     pub async fn finish_copyups(&self, pool: &Pool, data: &Pool) -> Result<()> {
         let (header, overlap) = (pool.image_header(self.id(), &[]).await?, self.overlap().await?);
-        let count = header.layout.stripe_count;
-        let objects = overlap.div_ceil(header.layout.object_size * count) * count;
-        let (map, bytes) = (format!("rbd_object_map.{}", self.id()), objects.div_ceil(STATES_PER_BYTE));
-        let reads_parent =
-            |number: &u64| stripe_units(&header, *number).next().is_some_and(|at| at < overlap);
-        for at in (0..bytes.div_ceil(MAP_CHUNK)).map(|chunk| chunk * MAP_CHUNK) {
-            let read = ReadOp::new().read(MAP_HEADER_BYTES + at, MAP_CHUNK.min(bytes - at) as usize);
-            let states = match pool.read(&map, read).await {
-                Err(error) if error.is_not_found() => return Ok(()),
-                reply => reply?.data,
-            };
-            let numbers = listed(&states, at * STATES_PER_BYTE).filter(reads_parent).collect();
-            for number in missing(data, &header, numbers).await? {
-                let content = self.read_object(&header, number, overlap).await?;
-                if content.iter().any(|byte| *byte != 0) && self.still_has_parent().await? {
-                    copy_up(data, object_name(&header, number), content).await?;
-                }
+        for number in self.unfinished_copyups(pool, data).await? {
+            let content = self.read_object(&header, number, overlap).await?;
+            if content.iter().any(|byte| *byte != 0) && self.still_has_parent().await? {
+                copy_up(data, object_name(&header, number), content).await?;
             }
         }
         Ok(())
     }
 
     /// Asks the header, because a read-only handle keeps reading the parent after another client's flatten has ended. A
-    /// copy-up would then undo a host's trim, or store data that the parent got after its snapshot was removed.
+    /// copy-up would then undo a host's trim, or store data that the parent got after its snapshot was removed. This
+    /// only narrows the race with a flatten that the caller cannot exclude, such as that of `rbd`.
     pub(crate) async fn still_has_parent(&self) -> Result<bool> {
         Ok(self.header_pool()?.image_header(self.id(), &[]).await?.head_parent().is_some())
     }

@@ -111,6 +111,7 @@ fn conflicting_operations_exclude_each_other_in_both_orders() {
         ((TEMPLATE, Migrate), (TEMPLATE, Flatten)),
         ((TEMPLATE, Migrate), (TEMPLATE, Shrink)),
         ((TEMPLATE, Flatten), (TEMPLATE, Clone)),
+        ((TEMPLATE, Flatten), (TEMPLATE, Flatten)),
         ((TEMPLATE, Flatten), (VM, Flatten)),
         ((TEMPLATE, Flatten), (VM, Migrate)),
         ((GOLD, Clone), (GOLD, RemoveSnapshot)),
@@ -162,6 +163,8 @@ fn image_cannot_be_flattened_while_its_clone_migrates_or_be_cloned_while_being_f
     let mut clone = begin_request(TEMPLATE, Operation::Clone, 2);
     clone.observed.states.push((Relation::Itself, "rbd/d2".to_owned(), State::Busy(Operation::Flatten)));
     assert!(refusal(&disks(), &clone).is_some());
+    let repeated = Begin { operation: Operation::Flatten, ..clone };
+    assert!(refusal(&disks(), &repeated).is_none());
 }
 
 #[test]

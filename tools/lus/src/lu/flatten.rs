@@ -17,6 +17,7 @@ use super::family;
 use super::free_space::{self, Demand};
 use super::mirror::{check_may_detach, resync_advice};
 use super::observe::FLATTENING;
+use super::operation::until_served;
 use super::progress::progress;
 use crate::cli::error::{Failure, Result};
 use crate::cli::output::Reply;
@@ -74,9 +75,9 @@ pub(super) async fn flatten(session: &Session, name: &LuName) -> Result<Reply> {
         false => disk.mark_for_resync("a flatten").await?,
     }
     await_first_snapshot(session, &disk).await?;
-    let flattened = copy_from_parent(&disk, &data_pool).await?;
+    let flattened = copy_from_parent(session, &disk, &chain.header, &data_pool).await?;
     let header = disk.pool.image_header(&disk.image_id, &[FLATTENING]).await?;
-    // Another command's flatten may have finished first.
+    // Another client's flatten may have finished first.
     if header.head_parent().is_some() {
         flattened.map_err(|error| disk.refused(error))?;
     }
@@ -137,15 +138,32 @@ async fn await_first_snapshot(session: &Session, disk: &Disk) -> Result<()> {
 /// The flatten executes in the daemon that holds the image's lock. If the LU moves to another daemon, this function
 /// must restart the flatten itself, so that it can first finish any copyups that the previous daemon left incomplete.
 /// If librbd tries to restart the flatten instead, the new daemon blocklists this command's RADOS client.
-async fn copy_from_parent(disk: &Disk, data_pool: &Pool) -> Result<lusd_ceph::Result<()>> {
+async fn copy_from_parent(
+    session: &Session,
+    disk: &Disk,
+    header: &ImageHeader,
+    data_pool: &Pool,
+) -> Result<lusd_ceph::Result<()>> {
     let mut passes = 0;
     loop {
         disk.with(OpenMode::ReadOnly, async |image| {
-            // With snapshots, librbd's own copy-up can lose an object in a pool that fills.
-            if !disk.pool.snapshot_entries(&disk.image_id).await?.is_empty() {
+            let has_unfinished = !image.unfinished_copyups(&disk.pool, data_pool).await?.is_empty();
+            // They may belong to a flatten that has no record, such as one of `rbd`. Reopening fences this client. A
+            // repeated attempt follows such a change of owner, and needs no other.
+            if has_unfinished && !session.claimed()?.is_repeated {
+                cancel_in_owner(session, disk).await?;
+            }
+            // With snapshots, librbd's own copy-up can lose an object in a pool that fills. With a journal, the next
+            // owner replays the flatten of one that has crashed, before anything can finish its copy-ups.
+            if header.features.contains(Features::JOURNALING)
+                || !disk.pool.snapshot_entries(&disk.image_id).await?.is_empty()
+            {
                 image.copy_up_all(progress("Copying from parent")).await?;
             }
-            Ok(image.finish_copyups(&disk.pool, data_pool).await?)
+            if has_unfinished {
+                image.finish_copyups(&disk.pool, data_pool).await?;
+            }
+            Ok(())
         })
         .await?;
         let pass = disk
@@ -158,6 +176,29 @@ async fn copy_from_parent(disk: &Disk, data_pool: &Pool) -> Result<lusd_ceph::Re
     }
 }
 
+/// Cancels a flatten that the owner may still run for an interrupted command. If that detached the parent, a host's trim
+/// would remove its object, and a copy-up in flight would bring the parent's data back. librbd does not show such a
+/// flatten, and cancels it only when the lock is released.
+///
+/// # Errors
+/// EBUSY if the owner does not reopen the image.
+pub(super) async fn cancel_in_owner(session: &Session, disk: &Disk) -> Result<()> {
+    if disk.map.daemons_know_operations() {
+        let record = session.record(&disk.lu.id).await?;
+        reopen(session, disk).await?;
+        if record.is_some_and(|record| record.state.holder().is_some()) {
+            until_served(session, &disk.lu.id).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Makes the owner of a clone reopen it. Returns once the owner has closed the image.
+async fn reopen(session: &Session, disk: &Disk) -> Result<()> {
+    daemons::require_reopenable(session, &[disk.lu.id]).await?;
+    daemons::reopen(session, Request::ReopenImage { image_id: disk.image_id.clone() }).await
+}
+
 /// Makes the owner of a clone reload its object map before a shrink, if a failed flatten may have created objects that
 /// only the stored map lists. Once the snapshots are gone, the shrink would skip them, and a later grow expose their data.
 ///
@@ -167,11 +208,11 @@ pub(super) async fn reload_object_map(session: &Session, disk: &Disk, header: &I
     if header.head_parent().is_some()
         && header.features.contains(Features::OBJECT_MAP)
         && disk.map.daemons_know_operations()
-        && disk.pool.snapshot_sequence(&disk.image_id).await? != 0
+        && (header.features.contains(Features::JOURNALING)
+            || disk.pool.snapshot_sequence(&disk.image_id).await? != 0)
         && disk.pool.snapshot_entries(&disk.image_id).await?.is_empty()
     {
-        daemons::require_reopenable(session, &[disk.lu.id]).await?;
-        daemons::reopen(session, Request::ReopenImage { image_id: disk.image_id.clone() }).await?;
+        reopen(session, disk).await?;
     }
     Ok(())
 }

@@ -32,7 +32,7 @@ use tokio::time::{Instant, sleep};
 
 use super::disk::Disk;
 use super::observe::observe;
-use super::{LuCommand, takeover};
+use super::{LuCommand, flatten, takeover};
 use crate::cli::error::{Failure, Kind, Result};
 use crate::cli::output::{Reply, print_stderr};
 use crate::cluster::image;
@@ -259,6 +259,10 @@ impl Claim {
                 };
                 for dead in dead_records(session, lu, may_go).await? {
                     takeover::fence_command(session, &dead.by).await?;
+                    // This precedes the new record, because the owner fences each recorded flatten when it reopens.
+                    if dead.kind() == Some(Operation::Flatten) {
+                        flatten::cancel_in_owner(session, &Disk::of_id(session, id).await?).await?;
+                    }
                     replaces.push(dead.by);
                 }
                 let observed = observe(session, &map, lu, plan.operation).await?;
@@ -320,29 +324,10 @@ impl Claim {
     async fn execute(&self, work: Work<'_>) -> Result<Reply> {
         if self.session.claimed()?.is_repeated {
             for lu in &self.lus {
-                self.until_served(lu).await?;
+                until_served(&self.session, lu).await?;
             }
         }
         work.execute(&self.session).await
-    }
-
-    /// Waits until the LU's daemon holds the image's lock. Otherwise librbd would acquire the lock for this command's
-    /// RADOS client, and the daemon would blocklist that client again.
-    async fn until_served(&self, lu: &LuId) -> Result<()> {
-        let deadline = Instant::now() + OWNER_WAIT;
-        while Instant::now() < deadline {
-            let disk = Disk::of_id(&self.session, lu).await?;
-            let locks = image::locks(&disk.pool, &disk.image_id, &disk.map, None).await?;
-            let owner = disk.map.placement(lu).map(|placement| &placement.owner);
-            if disk.lu.released
-                || disk.map.is_suspension_enforced(lu)
-                || locks.iter().any(|lock| lock.daemon.is_some() && lock.daemon.as_ref() == owner)
-            {
-                break;
-            }
-            sleep(POLL).await;
-        }
-        Ok(())
     }
 
     async fn is_fenced(&self, outer: &Session) -> bool {
@@ -378,6 +363,25 @@ impl Claim {
         self.responder.shutdown().await;
         self.session.close().await;
     }
+}
+
+/// Waits until the LU's daemon holds the image's lock. Otherwise librbd would acquire the lock for this command's
+/// RADOS client, and the daemon would blocklist that client again.
+pub(super) async fn until_served(session: &Session, lu: &LuId) -> Result<()> {
+    let deadline = Instant::now() + OWNER_WAIT;
+    while Instant::now() < deadline {
+        let disk = Disk::of_id(session, lu).await?;
+        let locks = image::locks(&disk.pool, &disk.image_id, &disk.map, None).await?;
+        let owner = disk.map.placement(lu).map(|placement| &placement.owner);
+        if disk.lu.released
+            || disk.map.is_suspension_enforced(lu)
+            || locks.iter().any(|lock| lock.daemon.is_some() && lock.daemon.as_ref() == owner)
+        {
+            break;
+        }
+        sleep(POLL).await;
+    }
+    Ok(())
 }
 
 /// Watches an object again after the watch broke.
