@@ -61,16 +61,6 @@ impl Task {
         (self.hangs_here() || self.is_stalled(cx.now) && cx.is_overdue(self.stamp.timeout_start))
             && self.charge.as_ref().is_some_and(|it| it.bytes() > 0 && !it.share().leaves_headroom(0))
     }
-
-    /// Reserves memory for the unsolicited data of a write that waits for its buffer.
-    #[cold]
-    fn try_charge_backlog(&self, share: &Arc<Share>, now: Instant) -> Option<Charge> {
-        let bytes = self.unsolicited_bytes();
-        if bytes > 0 && self.is_stalled(now) && !share.leaves_headroom(bytes) {
-            return None;
-        }
-        share.try_charge_backlog(bytes, self.hangs_here())
-    }
 }
 
 /// Reserves all memory that a task lacks, within the limits for memory that cannot wait.
@@ -108,9 +98,30 @@ impl Tasks {
         } else {
             try_charge_now(task, &share)
         };
-        let charge = whole.or_else(|| task.try_charge_backlog(&share, cx.now));
+        let charge = whole.or_else(|| self.try_charge_backlog(task, &share, cx));
         task.add_charge(charge.ok_or_else(|| self.lack_of_memory(task, cx))?);
         Ok(())
+    }
+
+    /// Reserves memory for the unsolicited data of a write that waits for its buffer. A stalled LU must leave headroom,
+    /// but not during an ordinary failover, which ends before a command is overdue.
+    #[cold]
+    fn try_charge_backlog(
+        &self,
+        task: &Task,
+        share: &Arc<Share>,
+        cx: &TaskContext<'_, impl Transport>,
+    ) -> Option<Charge> {
+        let bytes = task.unsolicited_bytes();
+        let is_overdue = |other: &Task| other.is_for(&task.unit) && cx.is_overdue(other.stamp.timeout_start);
+        if bytes > 0
+            && task.is_stalled(cx.now)
+            && !share.leaves_headroom(bytes)
+            && self.table.iter().any(|(other, _)| is_overdue(other))
+        {
+            return None;
+        }
+        share.try_charge_backlog(bytes, task.hangs_here())
     }
 
     fn requested_bytes(&self) -> usize {

@@ -258,6 +258,20 @@ fn sixteen_full_queues_wait_for_the_next_owner_without_a_refusal() {
     }
 }
 
+#[test]
+fn full_queues_get_no_refusal_during_an_ordinary_failover() {
+    let cluster = scaled_down_cluster();
+    let mut hosts = Vec::from_iter((0..18).map(|i| session_with_small_burst(&cluster.gateways[1], i)));
+    suspend(&cluster, &mut hosts);
+    clock::pass(Duration::from_millis(500));
+    let _paused = clock::pause();
+    for host in &mut hosts {
+        submit_large_writes(host, 0, 127);
+        host.ping();
+        host.assert_quiet();
+    }
+}
+
 /// No timeout ends these connections, as for hosts that read just fast enough to avoid one.
 #[test]
 fn sixteen_hosts_that_do_not_read_their_data_leave_memory_for_another_host() {
