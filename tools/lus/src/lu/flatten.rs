@@ -3,6 +3,7 @@
 //! Invariant: when the command succeeds, no daemon serves a descendant of the LU that still reads from the LU's former
 //! parent.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use lus_map::advice::printable;
@@ -31,6 +32,8 @@ const PASSES_MAX: u32 = 20;
 /// How long a flatten waits for a snapshot that began before it. The record of an interrupted snapshot can stay for ever.
 const SNAPSHOT_WAIT: Duration = Duration::from_secs(15);
 const SNAPSHOT_POLL: Duration = Duration::from_millis(250);
+/// A copy-up that is still unfinished after this time counts as interrupted.
+const COPYUP_WAIT: Duration = Duration::from_secs(1);
 
 /// Flattens an LU's image.
 ///
@@ -147,7 +150,7 @@ async fn copy_from_parent(
     let mut passes = 0;
     loop {
         disk.with(OpenMode::ReadOnly, async |image| {
-            let has_unfinished = !image.unfinished_copyups(&disk.pool, data_pool).await?.is_empty();
+            let has_unfinished = has_interrupted_copyups(image, disk, data_pool).await?;
             // They may belong to a flatten that has no record, such as one of `rbd`. Reopening fences this client. A
             // repeated attempt follows such a change of owner, and needs no other.
             if has_unfinished && !session.claimed()?.is_repeated {
@@ -174,6 +177,16 @@ async fn copy_from_parent(
             flattened => return Ok(flattened),
         }
     }
+}
+
+/// Looks twice, because the copy-up for a host's write is also unfinished while it is in flight.
+async fn has_interrupted_copyups(image: &Image, disk: &Disk, data_pool: &Pool) -> Result<bool> {
+    let before = BTreeSet::from_iter(image.unfinished_copyups(&disk.pool, data_pool).await?);
+    if before.is_empty() {
+        return Ok(false);
+    }
+    sleep(COPYUP_WAIT).await;
+    Ok(image.unfinished_copyups(&disk.pool, data_pool).await?.iter().any(|number| before.contains(number)))
 }
 
 /// Cancels a flatten that the owner may still run for an interrupted command. If that detached the parent, a host's trim
