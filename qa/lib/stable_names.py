@@ -9,8 +9,8 @@ from collections.abc import Iterator
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 SAVED = ROOT / "qa" / "interfaces"
-# The kind of line that needs a running daemon.
-METRIC = "metric "
+# The kinds of line that need a cluster.
+METRIC, DERIVED = "metric ", "derived "
 
 
 def of_source(root: pathlib.Path) -> set[str]:
@@ -31,7 +31,7 @@ def of_source(root: pathlib.Path) -> set[str]:
 
 
 def _defaults_of_lus(reference: str) -> Iterator[str]:
-    """Defaults that are described in a sentence are left out."""
+    """Defaults that are described in a sentence are left out. qa/checks/interfaces observes those."""
     for section in reference.split("\n## "):
         command = section.partition("\n")[0].replace("Global options", "lus")
         for option, value in re.findall(r"(?m)^\| (?:`-\w`, )?`([^` ]+).*\[default: ([^ ;]+)[];]", section):
