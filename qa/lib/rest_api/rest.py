@@ -17,9 +17,9 @@ START_S = 30
 
 
 class Api:
-    """One instance on a free port of the loopback."""
+    """One instance on a free port of the loopback. Checks run side by side, so each needs its own `folder`."""
 
-    def __init__(self, cluster: qa.Cluster, name: str, keyring: pathlib.Path, folder: str = "api") -> None:
+    def __init__(self, cluster: qa.Cluster, name: str, keyring: pathlib.Path, folder: str) -> None:
         self.folder = qa.scratch(folder)
         self.port = qa.free_port()
         self.log = self.folder / "log"
