@@ -12,14 +12,14 @@ pub use place::{move_to, pin, unpin};
 mod settings;
 mod zeroes;
 
-pub use self::settings::Settings;
+pub use self::settings::DiskSettings;
 pub use self::zeroes::set_detect_zeroes;
 use uuid::Uuid;
 
 use super::placement::place;
 use super::{Change, Draft, Refusal};
 use crate::increment::Origin;
-use crate::limits::{Limits, LimitsUpdate};
+use crate::limits::LimitsUpdate;
 use crate::map::LusMap;
 use crate::map::key::Key;
 use crate::map::nvme::check_distinct_uuids;
@@ -57,16 +57,10 @@ pub struct AddLu {
     pub vendor: Option<String>,
     /// Product identification. Defaults to [`PRODUCT_DEFAULT`].
     pub product: Option<String>,
-    /// Whether the LU rejects writes.
-    pub read_only: bool,
     /// The ID of the image's pool, if known.
     pub pool_id: Option<u64>,
-    /// The LU's QoS limits.
-    pub limits: Limits,
-    /// Whether writes of zeroes leave unallocated ranges unallocated.
-    pub detect_zeroes: bool,
-    /// The settings that a disk had before it was removed.
-    pub settings: Settings,
+    /// The LU's settings.
+    pub settings: DiskSettings,
 }
 
 impl AddLu {
@@ -83,11 +77,8 @@ impl AddLu {
             serial: None,
             vendor: None,
             product: None,
-            read_only: false,
             pool_id: None,
-            limits: Limits::default(),
-            detect_zeroes: false,
-            settings: Settings::default(),
+            settings: DiskSettings::default(),
         }
     }
 
@@ -127,10 +118,7 @@ impl AddLu {
         if other(&self.product, &lu.product) {
             return Some("product");
         }
-        if self.detect_zeroes && !lu.detect_zeroes {
-            return Some("zero detection setting");
-        }
-        (self.read_only != lu.read_only).then_some("access")
+        self.settings.differs(lu)
     }
 }
 
@@ -157,6 +145,9 @@ pub fn add(map: &LusMap, origin: &Origin, request: &AddLu) -> Result<Change, Ref
 fn insert(map: &LusMap, origin: &Origin, request: &AddLu) -> Result<Change, Refusal> {
     let name = request.backend.name();
     let physical_block_size = request.physical_block_size.unwrap_or_default();
+    // `DiskSettings::applied_after` sets the others.
+    let DiskSettings { read_only, limits, detect_zeroes, schedules: _, location: _, pin: _ } =
+        request.settings;
     let mut lu = Lu {
         min_writer: BASE_WRITER,
         id: request.id,
@@ -169,18 +160,18 @@ fn insert(map: &LusMap, origin: &Origin, request: &AddLu) -> Result<Change, Refu
         serial: request.serial.clone().unwrap_or_else(|| request.id.0.simple().to_string()),
         vendor: request.vendor.clone().unwrap_or_else(|| VENDOR_DEFAULT.to_owned()),
         product: request.product.clone().unwrap_or_else(|| PRODUCT_DEFAULT.to_owned()),
-        read_only: request.read_only,
+        read_only,
         created: origin.when,
         pool_id: request.pool_id,
         former_names: Vec::new(),
         released: false,
-        limits: request.limits,
+        limits,
         trashed: None,
         migration: None,
         operations: Vec::new(),
         suspect: false,
         location: None,
-        detect_zeroes: request.detect_zeroes,
+        detect_zeroes,
     };
     lu.min_writer = lu.required_writer();
     validate(&lu)?;

@@ -389,7 +389,7 @@ impl Args<'_> {
             self.option("physical").map(|bytes| PhysicalBlockSize::new(bytes).expect("physical=..."));
         (request.wwn, request.serial) = (self.option("wwn"), self.option("serial"));
         (request.vendor, request.product) = (self.option("vendor"), self.option("product"));
-        request.read_only = self.has("ro");
+        request.settings.read_only = self.has("ro");
         request
     }
 

@@ -1,8 +1,12 @@
-//! The settings that go with an LU when it is removed, and return when it is added again.
+//! The settings of a disk: its properties that an administrator can change at any time, unlike its identity.
+//!
+//! Code that stores, copies or compares the settings names every field, without `..`. A new field of [`Lu`] or of
+//! [`DiskSettings`] therefore does not compile until each of those places handles it.
 
 use crate::change::location::{self, LocationScope};
 use crate::change::{Change, Refusal, schedule, together};
 use crate::increment::Origin;
+use crate::limits::Limits;
 use crate::map::LusMap;
 use crate::model::Lu;
 use crate::model::schedule::SnapshotScope;
@@ -12,9 +16,15 @@ use crate::value::location::Location;
 
 type Intent<'a> = dyn Fn(&LusMap, &Origin) -> Result<Change, Refusal> + 'a;
 
-/// The settings of an LU that have commands of their own.
+/// The settings of a disk. The default is that of a new disk.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Settings {
+pub struct DiskSettings {
+    /// Whether the LU rejects writes.
+    pub read_only: bool,
+    /// The QoS limits.
+    pub limits: Limits,
+    /// Whether writes of zeroes leave unallocated ranges unallocated.
+    pub detect_zeroes: bool,
     /// The interval of each snapshot schedule, and the number of snapshots that it keeps.
     pub schedules: Vec<(Interval, u32)>,
     /// The preferred location.
@@ -23,18 +33,39 @@ pub struct Settings {
     pub pin: Option<DaemonId>,
 }
 
-impl Settings {
+impl DiskSettings {
     /// The present settings of `lu`.
     pub fn of(map: &LusMap, lu: &Lu) -> Self {
-        Self {
-            schedules: map.schedules_of(&SnapshotScope::Lu(lu.id)).map(|it| (it.every, it.keep)).collect(),
-            location: lu.location.clone(),
-            pin: map.placement(&lu.id).and_then(|at| at.pin.clone()),
-        }
+        #[rustfmt::skip]
+        let Lu {
+            id, read_only, limits, detect_zeroes, ref location,
+            min_writer: _, backend: _, block_size: _, physical_block_size: _, wwn: _, designators: _, uuid: _,
+            serial: _, vendor: _, product: _, created: _, pool_id: _, former_names: _, released: _, trashed: _,
+            migration: _, operations: _, suspect: _,
+        } = *lu;
+        let schedules = map.schedules_of(&SnapshotScope::Lu(id)).map(|it| (it.every, it.keep)).collect();
+        let pin = map.placement(&id).and_then(|at| at.pin.clone());
+        Self { read_only, limits, detect_zeroes, schedules, location: location.clone(), pin }
     }
 
-    /// Joins the change `add`, which adds the LU, with those that give it these settings. A pin to a daemon that has
-    /// been removed is left out. The schedules count as new, so an outdated one cannot delete earlier snapshots.
+    /// The settings that a clone inherits, as does an image that is created with `--like`.
+    #[must_use]
+    pub fn inherited(&self) -> Self {
+        let Self { detect_zeroes, read_only: _, limits: _, schedules: _, location: _, pin: _ } = *self;
+        Self { detect_zeroes, ..Self::default() }
+    }
+
+    /// Names the first setting in which the existing `lu` contradicts a request to add it with these settings.
+    pub(super) fn differs(&self, lu: &Lu) -> Option<&'static str> {
+        let Self { read_only, detect_zeroes, limits: _, schedules: _, location: _, pin: _ } = *self;
+        if detect_zeroes && !lu.detect_zeroes {
+            return Some("zero detection setting");
+        }
+        (read_only != lu.read_only).then_some("access")
+    }
+
+    /// Joins the change `add`, which adds the LU, with those for its schedules, location and pin. A pin to a daemon that
+    /// has been removed is left out. The schedules count as new, so an outdated one cannot delete earlier snapshots.
     pub(super) fn applied_after(
         &self,
         map: &LusMap,
@@ -43,10 +74,6 @@ impl Settings {
         id: LuId,
         add: &Intent<'_>,
     ) -> Result<Change, Refusal> {
-        let added = add(map, origin)?;
-        let (Change::Make { increment, message }, true) = (&added, *self != Self::default()) else {
-            return Ok(added);
-        };
         let mut intents: Vec<Box<Intent<'_>>> = vec![Box::new(add)];
         for &(every, keep) in &self.schedules {
             intents.push(Box::new(move |map, origin| {
@@ -60,6 +87,10 @@ impl Settings {
         if let Some(daemon) = self.pin.as_ref().filter(|id| map.daemon(id).is_some()) {
             intents.push(Box::new(move |map, origin| super::pin(map, origin, name, Some(daemon))));
         }
+        let added = add(map, origin)?;
+        let (Change::Make { increment, message }, true) = (&added, intents.len() > 1) else {
+            return Ok(added);
+        };
         together(map, origin, &increment.why, message, intents)
     }
 }

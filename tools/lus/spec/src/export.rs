@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::num::NonZeroU64;
 
+use lus_map::change::lu::DiskSettings;
 use lus_map::size::UNITS;
 use lus_map::{
     Backend, Iqn, Limits, Lu, LuId, Lun, LusMap, PRODUCT_DEFAULT, PhysicalBlockSize, Secrets, SnapshotScope,
@@ -109,14 +110,17 @@ fn disk(map: &LusMap, lu: &Lu, image: Option<&ImageFacts>) -> Value {
     };
     let Layout { data_pool, object_size, striping, features } =
         image.map(|it| it.layout.clone()).unwrap_or_default();
+    // Schedules have their own section.
+    let DiskSettings { read_only, limits: qos, detect_zeroes, schedules: _, location, pin } =
+        DiskSettings::of(map, lu);
     json!({
         "name": lu.name(),
         "size": lu.backend.size_bytes().or(image.map(|it| it.size)).map(exact_size),
-        "read_only": lu.read_only,
-        "detect_zeroes": lu.detect_zeroes,
-        "limits": limits(lu.limits),
-        "pin": map.placement(&lu.id).and_then(|placement| placement.pin.as_ref()).map(daemon),
-        "location": lu.location,
+        "read_only": read_only,
+        "detect_zeroes": detect_zeroes,
+        "limits": limits(qos),
+        "pin": pin.as_ref().map(daemon),
+        "location": location,
         "id": lu.id,
         "wwn": wwn_of(&lu.id, lu.wwn.as_ref()),
         "t10_id": lu.designators.as_ref().map(|it| it.t10_id()),

@@ -26,7 +26,7 @@ use std::path::PathBuf;
 
 use clap::{Args, ValueEnum};
 use lus_map::access::{Access, Ended, ended, is_returning_limit, with_limits};
-use lus_map::change::lu::AddLu;
+use lus_map::change::lu::{AddLu, DiskSettings};
 use lus_map::{
     Backend, Change, Credentials, ImageSpec, Iqn, Lu, LuId, LuName, LusMap, Network, PhysicalBlockSize,
     Refusal, Secrets, Subject, Timestamp, change,
@@ -380,6 +380,7 @@ async fn prepare_lus(session: &Session, map: &LusMap, plan: &mut Plan) -> Result
             Err(failure) => return Err(failure),
         };
         places.extend(fit.places.into_iter().filter(|place| !places.contains(place)).collect::<Vec<_>>());
+        let limits = plan.limits.get(&spec).copied().unwrap_or_default();
         units.push(AddLu {
             block_size: disk.block_size,
             physical_block_size: physical_block_size(plan, existing, &spec, &disk),
@@ -388,10 +389,9 @@ async fn prepare_lus(session: &Session, map: &LusMap, plan: &mut Plan) -> Result
             vendor: Some(disk.vendor.clone()),
             designators: disk.designators.clone(),
             product: Some(disk.product.clone()),
-            read_only: disk.read_only,
             pool_id: fit.pool_id,
             uuid: plan.uuids.get(&spec).copied(),
-            limits: plan.limits.get(&spec).copied().unwrap_or_default(),
+            settings: DiskSettings { read_only: disk.read_only, limits, ..DiskSettings::default() },
             ..AddLu::new(LuId(Uuid::new_v4()), fit.backend)
         });
     }

@@ -6,6 +6,7 @@
 use std::fmt;
 
 use lus_map::caps::{PoolAccess, PoolNamespace};
+use lus_map::change::lu::DiskSettings;
 use lus_map::{ImageSpec, LuName, change, command};
 use lusd_ceph::{Counted, CreateOptions, Errno, ImageHeader, ImageLocation, OpenMode, Pool};
 
@@ -265,7 +266,8 @@ async fn register_clone(
     for key in [LU_ID_KEY, ROLLBACK, former::KEY] {
         pool.set_image_metadata(&id, key, None).await?;
     }
-    let identity = Identity { detect_zeroes: disk.lu.detect_zeroes, ..Identity::default() }.or_like(&disk.lu);
+    let settings = DiskSettings::of(&disk.map, &disk.lu).inherited();
+    let identity = Identity { settings, ..Identity::default() }.or_like(&disk.lu);
     let changed = create::register_lu(session, pool, spec, &identity).await?;
     let said = format!("logical unit '{spec}' cloned from '{}@{snapshot}'", disk.spec);
     Ok(create::reply(&changed, &LuName::Rbd(spec.clone()), said))

@@ -7,7 +7,7 @@
 use std::num::NonZeroU64;
 use std::time::Duration;
 
-use lus_map::change::lu::Settings;
+use lus_map::change::lu::DiskSettings;
 use lus_map::{
     Backend, BlockSize, Designators, Interval, Limits, Lu, LuId, LusMap, PhysicalBlockSize, Wwn, command,
 };
@@ -91,7 +91,10 @@ pub(crate) fn default_wwn_of(id: &LuId) -> String {
 }
 
 impl Former {
-    fn of(lu: &Lu, settings: &Settings, image_id: &str) -> Self {
+    fn of(lu: &Lu, settings: &DiskSettings, image_id: &str) -> Self {
+        let DiskSettings { read_only, limits, detect_zeroes, schedules, location, pin } = settings.clone();
+        let Limits { iops, bandwidth, read_iops, write_iops, read_bandwidth, write_bandwidth, burst_s } =
+            limits;
         Self {
             image_id: image_id.to_owned(),
             id: lu.id.0,
@@ -104,18 +107,18 @@ impl Former {
             product: lu.product.clone(),
             block_size: lu.block_size.bytes(),
             physical_block_size: lu.physical_block_size.bytes(),
-            read_only: lu.read_only,
-            iops: lu.limits.iops,
-            bandwidth: lu.limits.bandwidth,
-            read_iops: lu.limits.read_iops,
-            write_iops: lu.limits.write_iops,
-            read_bandwidth: lu.limits.read_bandwidth,
-            write_bandwidth: lu.limits.write_bandwidth,
-            burst_s: lu.limits.burst_s,
-            detect_zeroes: lu.detect_zeroes,
-            schedules: settings.schedules.iter().map(|(every, keep)| (every.seconds(), *keep)).collect(),
-            location: settings.location.as_ref().map(ToString::to_string),
-            pin: settings.pin.as_ref().map(|id| id.as_str().to_owned()),
+            read_only,
+            iops,
+            bandwidth,
+            read_iops,
+            write_iops,
+            read_bandwidth,
+            write_bandwidth,
+            burst_s,
+            detect_zeroes,
+            schedules: schedules.iter().map(|(every, keep)| (every.seconds(), *keep)).collect(),
+            location: location.as_ref().map(ToString::to_string),
+            pin: pin.as_ref().map(|id| id.as_str().to_owned()),
             earlier: Vec::new(),
         }
     }
@@ -167,23 +170,26 @@ impl Former {
         Limits { iops, bandwidth, read_iops, write_iops, read_bandwidth, write_bandwidth, burst_s }
     }
 
-    fn settings(&self) -> Settings {
+    fn settings(&self) -> DiskSettings {
         let schedules =
             self.schedules.iter().filter_map(|(every, keep)| Some((Interval::from_seconds(*every)?, *keep)));
-        Settings {
+        DiskSettings {
+            read_only: self.read_only,
+            limits: self.limits(),
+            detect_zeroes: self.detect_zeroes,
             schedules: schedules.collect(),
             location: self.location.as_ref().and_then(|it| it.parse().ok()),
             pin: self.pin.as_ref().and_then(|it| it.parse().ok()),
         }
     }
 
-    /// Describes the LU's access mode, limits and settings, where they differ from the defaults.
+    /// Describes the LU's settings, where they differ from the defaults.
     fn restrictions(&self) -> Vec<String> {
-        let Settings { schedules, location, pin } = self.settings();
+        let DiskSettings { read_only, limits, detect_zeroes, schedules, location, pin } = self.settings();
         let fixed = [
-            self.read_only.then(|| "read-only".to_owned()),
-            (!self.limits().is_none()).then(|| format!("limited to {}", self.limits())),
-            self.detect_zeroes.then(|| "set to detect zeroes".to_owned()),
+            read_only.then(|| "read-only".to_owned()),
+            (!limits.is_none()).then(|| format!("limited to {limits}")),
+            detect_zeroes.then(|| "set to detect zeroes".to_owned()),
             location.map(|at| format!("placed at {at}")),
             pin.map(|id| format!("pinned to lus.{id} if that daemon exists")),
         ];
@@ -197,7 +203,7 @@ impl Former {
 ///
 /// # Errors
 /// Write errors; ETIMEDOUT. A missing image is not an error.
-pub(super) async fn remember(session: &Session, lu: &Lu, settings: &Settings) -> Result<()> {
+pub(super) async fn remember(session: &Session, lu: &Lu, settings: &DiskSettings) -> Result<()> {
     let Backend::Rbd { image: spec, image_id } = &lu.backend else { return Ok(()) };
     let write = async {
         let pool = image::pool_of(&session.cluster, lu, spec).await?;
@@ -258,9 +264,6 @@ impl Identity {
             identity.product.get_or_insert_with(|| former.product.clone());
             identity.id = (identity.block_size == before).then_some(LuId(former.id));
             identity.uuid = identity.uuid.or(identity.id.and(former.uuid));
-            identity.read_only |= former.read_only;
-            identity.detect_zeroes |= former.detect_zeroes;
-            identity.limits = former.limits();
             identity.settings = former.settings();
             identity.designators = identity.designators.or_else(|| former.designators());
             notes.extend((!restrictions.is_empty()).then(|| format!("it is {restrictions}, as before")));
@@ -303,8 +306,8 @@ mod tests {
         let lu = with_lu(&empty(), 1).lu(&lu_id(1)).unwrap().clone();
         let limits = Limits { iops: NonZeroU64::new(500), ..Limits::default() };
         Former::of(
-            &Lu { block_size: BlockSize::B4096, read_only: true, vendor: "LIO-ORG".into(), limits, ..lu },
-            &Settings::default(),
+            &Lu { block_size: BlockSize::B4096, vendor: "LIO-ORG".into(), ..lu },
+            &DiskSettings { read_only: true, limits, ..DiskSettings::default() },
             "12ab",
         )
     }
@@ -323,14 +326,47 @@ mod tests {
     }
 
     #[test]
+    fn every_setting_is_stored_in_the_released_format_and_returns() {
+        let stored = concat!(
+            r#""read_only":true,"iops":1,"bandwidth":2,"read_iops":3,"write_iops":4,"read_bandwidth":5,"#,
+            r#""write_bandwidth":6,"burst_s":7,"detect_zeroes":true,"schedules":[[3600,8]],"location":"east","pin":"a"}"#
+        );
+        let [iops, bandwidth, read_iops, write_iops, read_bandwidth, write_bandwidth] =
+            [1, 2, 3, 4, 5, 6].map(NonZeroU64::new);
+        let settings = DiskSettings {
+            read_only: true,
+            limits: Limits {
+                iops,
+                bandwidth,
+                read_iops,
+                write_iops,
+                read_bandwidth,
+                write_bandwidth,
+                burst_s: 7,
+            },
+            detect_zeroes: true,
+            schedules: vec![(Interval::from_seconds(3600).unwrap(), 8)],
+            location: Some("east".parse().unwrap()),
+            pin: Some("a".parse().unwrap()),
+        };
+        let former = Former::of(with_lu(&empty(), 1).lu(&lu_id(1)).unwrap(), &settings, "12ab");
+        let json = serde_json::to_string(&former).unwrap();
+        assert!(json.ends_with(stored), "{json}");
+        assert_eq!(serde_json::from_str::<Former>(&json).unwrap().settings(), settings);
+    }
+
+    #[test]
     fn disk_re_added_with_its_old_wwn_regains_its_id_vendor_block_size_read_only_and_limits() {
         let (identity, notes) =
             add_again(&Identity::known(former().wwn().parse().unwrap(), None), Some(&former()));
         assert_eq!(
-            (identity.id, identity.block_size, identity.read_only),
+            (identity.id, identity.block_size, identity.settings.read_only),
             (Some(lu_id(1)), Some(BlockSize::B4096), true)
         );
-        assert_eq!((identity.vendor.as_deref(), identity.limits), (Some("LIO-ORG"), former().limits()));
+        assert_eq!(
+            (identity.vendor.as_deref(), identity.settings.limits),
+            (Some("LIO-ORG"), former().limits())
+        );
         assert!(notes.starts_with("it is read-only and limited to"), "{notes}");
     }
 
@@ -339,7 +375,7 @@ mod tests {
         let designators = Designators::new("IET     00010001", "3000000100000001".parse().ok()).ok();
         let lu =
             Lu { designators: designators.clone(), ..with_lu(&empty(), 1).lu(&lu_id(1)).unwrap().clone() };
-        let json = serde_json::to_string(&Former::of(&lu, &Settings::default(), "12ab")).unwrap();
+        let json = serde_json::to_string(&Former::of(&lu, &DiskSettings::default(), "12ab")).unwrap();
         let stored: Former = serde_json::from_str(&json).unwrap();
         assert_eq!(add_again(&Identity::default(), Some(&stored)).0.designators, None);
         let (mut identity, _) =
@@ -359,7 +395,7 @@ mod tests {
     fn disk_re_added_without_its_old_wwn_regains_only_its_block_size() {
         let (identity, notes) = add_again(&Identity::default(), Some(&former()));
         assert_eq!(
-            (identity.id, identity.block_size, identity.read_only),
+            (identity.id, identity.block_size, identity.settings.read_only),
             (None, Some(BlockSize::B4096), false)
         );
         assert!(notes.contains("it was read-only") && notes.ends_with("--wwn 3000000000000001"), "{notes}");

@@ -2,8 +2,8 @@
 
 use clap::Args;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
-use lus_map::change::lu::{AddLu, Settings};
-use lus_map::{Backend, BlockSize, Limits, Lu, LuId, PhysicalBlockSize, Wwn};
+use lus_map::change::lu::{AddLu, DiskSettings};
+use lus_map::{Backend, BlockSize, Lu, LuId, PhysicalBlockSize, Wwn};
 use uuid::Uuid;
 
 use super::former;
@@ -40,12 +40,9 @@ pub(crate) struct Identity {
     /// The id to reuse if a removed LU is being added again.
     #[arg(skip)]
     pub(super) id: Option<LuId>,
-    /// The QoS limits to restore if a removed LU is being added again.
+    /// The settings that the LU inherits, or had before its removal. The flags above add to them.
     #[arg(skip)]
-    pub(super) limits: Limits,
-    /// The schedules, location and pin to restore if a removed LU is being added again.
-    #[arg(skip)]
-    pub(super) settings: Settings,
+    pub(super) settings: DiskSettings,
     /// The additional designators to restore if a removed LU is being added again.
     #[arg(skip)]
     pub(super) designators: Option<lus_map::Designators>,
@@ -94,19 +91,19 @@ impl Identity {
         let id = self.id.unwrap_or_else(|| LuId::from_random(Uuid::new_v4()));
         // The NAA 3 name of an older LU is not stored, so that the LU returns exactly as it was.
         let is_implied = |wwn: &Wwn| id.default_wwn().is_none() && wwn.as_str() == former::wwn_of(&id, None);
+        let mut settings = self.settings.clone();
+        settings.read_only |= self.read_only;
+        settings.detect_zeroes |= self.detect_zeroes;
         AddLu {
             block_size: self.block_size(),
             physical_block_size: Some(self.physical_block_size.unwrap_or_default()),
             wwn: self.wwn.clone().filter(|wwn| !is_implied(wwn)),
-            limits: self.limits,
-            settings: self.settings.clone(),
+            settings,
             designators: self.designators.clone(),
             uuid: self.uuid,
             serial: self.serial.clone(),
             vendor: self.vendor.clone(),
             product: self.product.clone(),
-            read_only: self.read_only,
-            detect_zeroes: self.detect_zeroes,
             ..AddLu::new(id, backend)
         }
     }

@@ -86,7 +86,7 @@ async fn remove_lu(
     }
     claim_if_image(session, name).await?;
     let remembered = if keep_image {
-        former::remember(session, lu, &change::lu::Settings::of(map, lu)).await
+        former::remember(session, lu, &change::lu::DiskSettings::of(map, lu)).await
     } else {
         Ok(())
     };

@@ -1,6 +1,7 @@
 //! The image layout options of `lus lu create`, including `--like`.
 
 use clap::Args;
+use lus_map::change::lu::DiskSettings;
 use lus_map::{Backend, LuName};
 use lusd_ceph::{CreateOptions, OpenMode};
 
@@ -66,11 +67,11 @@ impl Shape {
         };
         let mut identity = identity.clone();
         if let Some(model) = &self.like {
-            let map = session.map_if_any().await?;
-            let lu = map.as_ref().and_then(|map| map.lu_named(model)).ok_or_else(|| no_such_lu(model))?;
+            let map = session.map_if_any().await?.ok_or_else(|| no_such_lu(model))?;
+            let lu = map.lu_named(model).ok_or_else(|| no_such_lu(model))?;
             identity = identity.or_like(lu);
             if matches!((&lu.backend, of), (Backend::Rbd { .. }, LuName::Rbd(_))) {
-                identity.detect_zeroes |= lu.detect_zeroes;
+                identity.settings = DiskSettings::of(&map, lu).inherited();
                 self.take_layout(session, model, &mut options).await?;
             }
         }

@@ -3,7 +3,7 @@
 use std::collections::{HashMap, HashSet};
 
 use lus_map::change::location::LocationScope;
-use lus_map::change::lu::{AddLu, Settings};
+use lus_map::change::lu::{AddLu, DiskSettings};
 use lus_map::{BlockSize, Limits, Lu, LuId, LuName, LusMap, Refusal, ScheduleKey, SnapshotScope, command};
 
 use super::{NewDisk, Planner, Unit, changed, daemon};
@@ -180,17 +180,23 @@ impl Planner<'_> {
         Ok(writable)
     }
 
+    /// The settings that the entry `disk` asks for. The file's own schedules come in a later step.
+    fn wanted_settings(&self, disk: &Disk, current: &DiskSettings) -> DiskSettings {
+        DiskSettings {
+            read_only: self.wanted(&disk.read_only, &current.read_only),
+            limits: self.wanted(&disk.limits, &current.limits),
+            detect_zeroes: self.wanted(&disk.detect_zeroes, &current.detect_zeroes),
+            schedules: self.wanted(&None, &current.schedules),
+            location: self.wanted(&disk.location, &current.location),
+            pin: self.wanted(&disk.pin, &current.pin),
+        }
+    }
+
     fn add_disk(&mut self, disk: &Disk, new: &NewDisk) -> Unit {
         let name = || disk.name.clone();
-        let limits = self.wanted(&disk.limits, &new.request.limits);
-        let read_only = self.wanted(&disk.read_only, &new.request.read_only);
-        let detect_zeroes = self.wanted(&disk.detect_zeroes, &new.request.detect_zeroes);
-        let former = &new.request.settings;
-        let pin = self.wanted(&disk.pin, &former.pin);
+        let DiskSettings { read_only, limits, detect_zeroes, schedules, location, pin } =
+            self.wanted_settings(disk, &new.request.settings);
         let pin = self.known_daemon(disk.line, pin);
-        let location = self.wanted(&disk.location, &former.location);
-        // The file's own schedules come in a later step.
-        let schedules = if self.prune { &[][..] } else { &former.schedules };
         let details = [
             Some(new.details.clone()),
             read_only.then(|| "read-only".to_owned()),
@@ -202,13 +208,8 @@ impl Planner<'_> {
         ];
         let details = details.into_iter().flatten().collect::<Vec<_>>().join(", ");
         // The limits are a step of their own, because only that request checks their range.
-        let add = Op::AddDisk(Box::new(AddLu {
-            read_only,
-            detect_zeroes,
-            limits: Limits::default(),
-            settings: Settings::default(),
-            ..new.request.clone()
-        }));
+        let settings = DiskSettings { read_only, detect_zeroes, ..DiskSettings::default() };
+        let add = Op::AddDisk(Box::new(AddLu { settings, ..new.request.clone() }));
         let more = [
             (limits != Limits::default()).then(|| Op::DiskLimits(name(), limits)),
             location.is_some().then(|| Op::Locate(LocationScope::Lu(name()), location)),
@@ -237,7 +238,9 @@ impl Planner<'_> {
             let details = changed("size", exact_size(current), exact_size(size));
             unit.push(step(Op::ResizeVolatile(name.clone(), size), details));
         }
-        let read_only = self.wanted(&disk.read_only, &lu.read_only);
+        let current = DiskSettings::of(self.map, lu);
+        let DiskSettings { read_only, limits, detect_zeroes, schedules: _, location, pin } =
+            self.wanted_settings(disk, &current);
         let access =
             step(Op::DiskAccess(name.clone(), read_only), changed("read_only", lu.read_only, read_only));
         match (lu.read_only, read_only) {
@@ -245,20 +248,22 @@ impl Planner<'_> {
             (true, false) => writable.push(vec![access]),
             _ => {}
         }
-        let limits = self.wanted(&disk.limits, &lu.limits);
         if limits != lu.limits {
             unit.push(step(Op::DiskLimits(name.clone(), limits), changed("limits", lu.limits, limits)));
         }
-        let detect_zeroes = self.wanted(&disk.detect_zeroes, &lu.detect_zeroes);
         if detect_zeroes != lu.detect_zeroes {
             let details = changed("detect_zeroes", lu.detect_zeroes, detect_zeroes);
             unit.push(step(Op::DetectZeroes(name.clone(), detect_zeroes), details));
         }
-        unit.extend(self.locate(line, LocationScope::Lu(name.clone()), &disk.location, lu.location.as_ref()));
-        let before = self.map.placement(&lu.id).and_then(|placement| placement.pin.clone());
-        let pin = self.known_daemon(line, self.wanted(&disk.pin, &before));
-        if pin != before {
-            let details = changed("pin", daemon(&before), daemon(&pin));
+        unit.extend(self.locate(
+            line,
+            LocationScope::Lu(name.clone()),
+            &Some(location),
+            lu.location.as_ref(),
+        ));
+        let pin = self.known_daemon(line, pin);
+        if pin != current.pin {
+            let details = changed("pin", daemon(&current.pin), daemon(&pin));
             unit.push(step(Op::Pin(name.clone(), pin), details));
         }
         Ok(unit)

@@ -237,10 +237,7 @@ impl<'a> Images<'a> {
             Identity { wwn, ..given.clone() }.with_former(former.as_ref(), &disk.name, &image_id);
         // An entry with an id has its own settings, and must not get an identity that the image had at another time.
         let identity = match disk.id {
-            Some(id) if restored.id == Some(id) => {
-                let Identity { read_only, detect_zeroes, limits, settings, .. } = given;
-                Identity { read_only, detect_zeroes, limits, settings, ..restored }
-            }
+            Some(id) if restored.id == Some(id) => Identity { settings: given.settings, ..restored },
             Some(_) => Identity { block_size: restored.block_size, ..given },
             None => {
                 found.notes = notes.iter().map(|note| format!("{spec}: {note}")).collect();
