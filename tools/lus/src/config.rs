@@ -1,5 +1,7 @@
 //! The commands that handle the whole configuration: backup and restore, export and apply, and import.
 
+mod executor;
 pub(crate) mod import;
 pub(crate) mod map;
+mod progress;
 pub(crate) mod spec;

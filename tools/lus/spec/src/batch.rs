@@ -48,10 +48,32 @@ impl Batch {
 /// # Errors
 /// The first step that is refused, or steps that must be atomic and do not fit into one commit.
 pub fn check(plan: &Plan, map: &LusMap, origin: &Origin, logins: &Logins) -> Result<(Vec<Batch>, LusMap)> {
+    check_as_reported(plan, map, origin, &with_all_reports(map, logins))
+}
+
+/// Like [`check`], but a LUN number stays reserved unless `logins` has the report of every daemon already.
+///
+/// # Errors
+/// As [`check`].
+pub fn check_as_reported(
+    plan: &Plan,
+    map: &LusMap,
+    origin: &Origin,
+    logins: &Logins,
+) -> Result<(Vec<Batch>, LusMap)> {
     cut(plan, map, origin, logins, KEYS_MAX)
 }
 
-/// Like [`check`], but starts a new batch where the current one would exceed `keys_wanted` keys.
+/// Assumes that the daemons' reports, for which the real run waits, name no further host.
+pub(crate) fn with_all_reports(map: &LusMap, logins: &Logins) -> Logins {
+    let mut logins = logins.clone();
+    map.daemons().for_each(|daemon| {
+        logins.set_watermark(LoginWatermark { daemon: daemon.key(), epoch: Epoch(u64::MAX) })
+    });
+    logins
+}
+
+/// Like [`check_as_reported`], but starts a new batch where the current one would exceed `keys_wanted` keys.
 pub(crate) fn cut(
     plan: &Plan,
     map: &LusMap,
@@ -59,11 +81,6 @@ pub(crate) fn cut(
     logins: &Logins,
     keys_wanted: usize,
 ) -> Result<(Vec<Batch>, LusMap)> {
-    // The real run waits for the daemons' reports. Assume here that they name no further host.
-    let mut logins = logins.clone();
-    map.daemons().for_each(|daemon| {
-        logins.set_watermark(LoginWatermark { daemon: daemon.key(), epoch: Epoch(u64::MAX) })
-    });
     let mut staged = Staged::new(map, origin);
     // The size of each key in the current batch. A key that many units change, such as a host group, counts once.
     let (mut batches, mut keys, mut bytes) = (Vec::<Batch>::new(), HashMap::new(), 0);
@@ -72,7 +89,7 @@ pub(crate) fn cut(
     {
         let mut sizes = HashMap::new();
         for Step { line, op, .. } in unit {
-            let changed = staged.stage(op.scope(), |map, origin| op.change(map, origin, &logins));
+            let changed = staged.stage(op.scope(), |map, origin| op.change(map, origin, logins));
             sizes.extend(changed.map_err(|refusal| Error::refused(*line, refusal))?);
         }
         let size: usize = sizes.values().sum();

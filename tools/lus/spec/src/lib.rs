@@ -32,14 +32,14 @@ mod yaml;
 
 use lus_map::{LuId, Refusal, Wwn};
 
-pub use batch::{Batch, check};
+pub use batch::{Batch, check, check_as_reported};
 pub use emit::to_yaml;
 pub use export::{ImageFacts, exact_size, export};
 pub use frame::{END as END_LINE, to_file};
 pub use in_use::{lost_at_end, removals_in_use};
 pub use parse::parse;
 pub use schema::schema;
-pub use step::{Action, Difference, Op, Step};
+pub use step::{Action, Audience, Difference, Op, Step};
 pub use typo::Spellings;
 pub use yaml::FILE_BYTES_MAX;
 

@@ -115,11 +115,12 @@ pub enum Op {
     RemoveDiskGroup(GroupName),
     AddSchedule(Scheduled, Interval, u32),
     RemoveSchedule(SnapshotScope, Interval),
-    CreateTarget(Iqn),
+    CreateTarget { iqn: Iqn, open: bool },
     IdentifySubsystem(Iqn, SubsystemIdentity),
     OfferCopy(Iqn, bool),
     OpenTarget(Iqn, bool),
     AllowTarget(Iqn, Vec<Network>),
+    AllowTargetIfUnset(Iqn, Vec<Network>),
     RemoveTarget(Iqn),
     AddHost(Iqn, Iqn),
     AllowHost(Iqn, Iqn, Vec<Network>),
@@ -200,11 +201,15 @@ impl Op {
                 schedule::add(map, origin, &scope, *every, *keep)
             }
             Self::RemoveSchedule(scope, every) => schedule::remove(map, origin, scope, Some(*every)),
-            Self::CreateTarget(iqn) => target::create(map, origin, iqn, false),
+            Self::CreateTarget { iqn, open } => target::create(map, origin, iqn, *open),
             Self::IdentifySubsystem(nqn, identity) => nvme::set_identity(map, origin, nqn, identity),
             Self::OfferCopy(nqn, is_on) => nvme::set_copy(map, origin, nqn, *is_on),
             Self::OpenTarget(iqn, open) => target::set_open(map, origin, iqn, *open),
             Self::AllowTarget(iqn, networks) => allow::target(map, origin, iqn, networks),
+            Self::AllowTargetIfUnset(iqn, networks) => {
+                let kept = map.target(iqn).map(|it| &it.allow).filter(|it| !it.is_empty());
+                allow::target(map, origin, iqn, kept.unwrap_or(networks))
+            }
             Self::RemoveTarget(iqn) => target::remove(map, origin, iqn, false),
             Self::AddHost(target, name) => host::add(map, origin, target, name),
             Self::AllowHost(target, name, networks) => allow::host(map, origin, target, name, networks),

@@ -81,7 +81,8 @@ fn plan_of(map: &LusMap, text: &str, prune: bool) -> Result<Plan> {
 /// Applies the spec `text` in the smallest possible commits, and returns every intermediate map, starting with `map`.
 /// `prune` removes what the spec omits. Also asserts that each commit equals its steps applied one by one.
 fn history(map: &LusMap, text: &str, prune: bool, logins: &Logins) -> Result<Vec<LusMap>> {
-    let (batches, _) = batch::cut(&plan_of(map, text, prune)?, map, &origin(), logins, 0)?;
+    let reported = batch::with_all_reports(map, logins);
+    let (batches, _) = batch::cut(&plan_of(map, text, prune)?, map, &origin(), &reported, 0)?;
     let (mut maps, mut logins) = (vec![map.clone()], logins.clone());
     for batch in batches {
         let map = maps.last().unwrap();

@@ -1,7 +1,7 @@
 //! `lus import`: converts the configuration of another gateway into targets, hosts, LUs, LUNs and CHAP secrets.
 //!
 //! ```text
-//!   FILE ──parse──► Plan ──check the images──► intents ──commit in batches──► LUS map
+//!   FILE ──parse──► Plan ──check the images──► steps of `lus apply` ──executor──► LUS map
 //!                    └── skipped: items that cannot be imported, with remedies
 //! ```
 //!
@@ -15,30 +15,31 @@ mod ceph_nvmeof;
 mod credentials;
 mod existing;
 mod includes;
-mod intent;
 mod json;
 mod lio;
 mod plan;
+mod steps;
 mod tgt;
 
 use std::collections::HashMap;
 use std::path::PathBuf;
 
 use clap::{Args, ValueEnum};
-use lus_map::access::{Access, Ended, ended, is_returning_limit, with_limits};
+use lus_map::access::{Access, Ended, ended, is_returning_limit};
 use lus_map::change::lu::{AddLu, DiskSettings};
 use lus_map::{
-    Backend, Change, Credentials, ImageSpec, Iqn, Lu, LuId, LuName, LusMap, Network, PhysicalBlockSize,
-    Refusal, Secrets, Subject, Timestamp, change,
+    Backend, Credentials, ImageSpec, Iqn, Lu, LuId, LuName, LusMap, Network, PhysicalBlockSize, Refusal,
+    Secrets, Subject, Timestamp, change,
 };
+use lus_spec::Cause;
 use lusd_ceph::{Errno, Image, Pool, ReadOp};
 use serde_json::{Value, json};
 use uuid::Uuid;
 
-use self::credentials::{missing_credentials, with_credentials, withdrawn_keys};
-use self::intent::{batch_change, batches, intents};
+use self::credentials::{missing_credentials, withdrawn_keys};
 use self::plan::{ChapSetting, Disk, Plan};
-use crate::access::auth::record_events;
+use self::steps::steps;
+use super::executor::{Executor, Source};
 use crate::cli::confirm::{Confirmation, Findings, Risk};
 use crate::cli::error::{Failure, Result};
 use crate::cli::output::{Reply, count};
@@ -156,27 +157,18 @@ impl ImportArgs {
         plan.check_limits().map_err(Failure::invalid)?;
         let targets: Vec<Iqn> = plan.targets.keys().cloned().collect();
         let logins = session.logins(&targets).await?;
-        let intents = intents(&plan, units);
-        let why = format!("import {}", self.file.display());
         if self.kind == Kind::Tgt {
             existing::check_no_lockout(&plan, &map, secrets.as_ref())?;
         }
         // Apply the whole import to a copy of the map first, so that nothing is changed if any part is rejected.
-        let mut next = map.clone();
-        for step in batches(&intents) {
-            let origin = session.store().origin();
-            if let Change::Make { increment, .. } =
-                batch_change(&next, &origin, &why, step, &logins).map_err(explain_refusal)?
-            {
-                next = next.apply(&increment).map_err(|error| Failure::new(Errno::EIO, error.to_string()))?;
-            }
-        }
-        let chaps = missing_credentials(session, &plan, secrets.as_ref())?;
-        let returning =
-            secrets.as_ref().map(|stored| withdrawn_keys(session, stored, &chaps, &tls_keys)).transpose()?;
-        let stored = secrets.unwrap_or_else(|| Secrets::new(Default::default()));
-        let with_new = with_credentials(&stored, &chaps)?;
-        let after = Access::new(&next, with_new.as_ref().or(Some(&stored)));
+        let checked =
+            lus_spec::check_as_reported(&steps(&plan, units), &map, &session.store().origin(), &logins);
+        let (batches, next) = checked.map_err(explain_refusal)?;
+        let chap = missing_credentials(session, &plan, secrets.as_ref())?;
+        let stored = secrets.clone().unwrap_or_else(|| Secrets::new(Default::default()));
+        let with_chap = if chap.is_empty() { stored.clone() } else { stored.with_changes(&chap)? };
+        let returning = secrets.map(|it| withdrawn_keys(session, &it, &with_chap, &tls_keys)).transpose()?;
+        let after = Access::new(&next, Some(&with_chap));
         let before = Access::new(&map, Some(&stored));
         let (limits, mut ends): (Vec<_>, Vec<_>) = ended(&before, &after, &session.remembered().await?)
             .into_iter()
@@ -201,22 +193,10 @@ impl ImportArgs {
             let reply = Reply::data(table(&COLUMNS, rows(&plan)), self.json(&plan));
             return Ok(report(reply).note(format!("nothing was changed; would import {content}")));
         }
-        let mut made = !chaps.is_empty();
-        if made {
-            session.change_secrets(|secrets| with_credentials(secrets, &chaps)).await?;
-        }
-        if !tls_keys.is_empty() {
-            session.change_secrets(|secrets| secrets.with_tls(&tls_keys, session.now())).await?;
-            made = true;
-        }
-        let of_tls = tls_keys.into_iter().map(|(host, _)| Subject::Host(host.target, host.initiator));
-        record_events(session, chaps.into_iter().map(|(subject, _)| subject).chain(of_tls), "import").await;
-        for step in batches(&intents) {
-            let changed = session.change(|map, origin| {
-                with_limits(map, batch_change(map, origin, &why, step, &logins)?, &limits)
-            });
-            made |= changed.await?.modified;
-        }
+        let source = Source::Import(&self.file);
+        let executor =
+            Executor { source, chap: &chap, tls_keys: &tls_keys, removed_later: Vec::new(), limits: &limits };
+        let made = executor.run(session, batches).await?.modified;
         let mut reply = report(Reply::data("", self.json(&plan)));
         let map = session.map().await?;
         for spec in plan.disks.keys() {
@@ -456,7 +436,11 @@ fn physical_block_size(
 
 /// Converts a rejected map change into a command failure. Adds the remedy if the LU already exists with different
 /// attributes.
-fn explain_refusal(refusal: Refusal) -> Failure {
+fn explain_refusal(error: lus_spec::Error) -> Failure {
+    let refusal = match error.cause {
+        Cause::Invalid(why) => return Failure::invalid(why),
+        Cause::Refused(refusal) => *refusal,
+    };
     let hint = match &refusal {
         Refusal::LuDiffers { lu, .. } => {
             format!(
@@ -552,7 +536,7 @@ fn rows(plan: &Plan) -> Vec<Vec<String>> {
 mod tests {
     use std::collections::BTreeMap;
 
-    use lus_map::Logins;
+    use lus_map::{Change, Logins};
     use proptest::prelude::*;
     use proptest::test_runner::RngSeed;
 
@@ -570,7 +554,7 @@ mod tests {
         imported(plan, empty()).unwrap()
     }
 
-    pub(super) fn imported(plan: &Plan, map: LusMap) -> std::result::Result<LusMap, Refusal> {
+    pub(super) fn imported(plan: &Plan, mut map: LusMap) -> lus_spec::Result<LusMap> {
         let units = plan.disks.iter().enumerate().map(|(n, (image, disk))| AddLu {
             wwn: Some(disk.wwn.clone()),
             serial: Some(disk.serial.clone()),
@@ -581,11 +565,29 @@ mod tests {
                 Backend::Rbd { image: image.clone(), image_id: format!("a{n}") },
             )
         });
-        let intents = intents(plan, units.collect());
-        Ok(match batch_change(&map, &origin(), "import", &intents, &Logins::default())? {
-            Change::Make { increment, .. } => map.apply(&increment).unwrap(),
-            Change::Already { .. } => map,
-        })
+        let logins = Logins::default();
+        for batch in lus_spec::check_as_reported(&steps(plan, units.collect()), &map, &origin(), &logins)?.0 {
+            if let Change::Make { increment, .. } = batch.change(&map, &origin(), &logins, "import").unwrap()
+            {
+                map = map.apply(&increment).unwrap();
+            }
+        }
+        Ok(map)
+    }
+
+    #[test]
+    fn address_rule_and_tls_are_atomic_with_their_target_and_host_and_an_existing_rule_stays() {
+        let mut plan = Plan::default();
+        let target = plan.target("nqn.2026-11.com.example:store", false).unwrap();
+        let host = plan.host(&target, "nqn.2026-11.com.example:web").unwrap();
+        plan.tls.insert((target.clone(), host.clone()), None);
+        plan.allow.insert(target.clone(), vec!["192.0.2.0/25".parse().unwrap()]);
+        assert_eq!(Vec::from_iter(steps(&plan, Vec::new()).changes.iter().map(Vec::len)), [2, 2]);
+        let map = made(&plan);
+        assert!(map.host(&target, &host).unwrap().tls);
+        assert_eq!(map.target(&target).unwrap().allow, plan.allowed(&target));
+        plan.allow.insert(target, vec!["192.0.2.0/24".parse().unwrap()]);
+        assert_eq!(imported(&plan, map.clone()).unwrap().epoch(), map.epoch());
     }
 
     #[test]

@@ -13,7 +13,6 @@
 mod apply;
 mod asked;
 mod confirm;
-mod progress;
 mod secrets;
 mod tls_keys;
 
@@ -27,7 +26,7 @@ use lus_spec::{Cause, Line};
 use lusd_ceph::Errno;
 use uuid::Uuid;
 
-use self::progress::Progress;
+use super::progress::Progress;
 use crate::cli::confirm::Confirmation;
 use crate::cli::error::{Failure, Result};
 use crate::cli::output::Reply;

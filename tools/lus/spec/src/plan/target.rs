@@ -88,7 +88,8 @@ impl Planner<'_> {
         let mut steps = Steps::default();
         let change = |details| Action::Change.on("target", iqn, details);
         if current.is_none() {
-            steps.switch.push(Op::CreateTarget(iqn.clone()).at(line, Action::Add.on("target", iqn, "")));
+            let create = Op::CreateTarget { iqn: iqn.clone(), open: false };
+            steps.switch.push(create.at(line, Action::Add.on("target", iqn, "")));
         }
         steps.switch.extend(self.identity(target)?);
         let had_copy = current.is_some_and(|it| it.copy);

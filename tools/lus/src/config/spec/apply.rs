@@ -2,28 +2,29 @@
 
 use std::collections::{BTreeSet, HashMap};
 
-use lus_map::access::{Access, Ended, ended, is_returning_limit, with_limits};
+use lus_map::access::{Access, ended, is_returning_limit};
 use lus_map::operation::Operation;
-use lus_map::{Iqn, Logins, LuName, LusMap};
+use lus_map::{Iqn, LuName, LusMap};
 use lus_spec::model::{Disk, Spec};
 use lus_spec::plan::{self, Disks, Match, NewDisk, Plan};
-use lus_spec::{Action, Batch, Difference, ImageFacts, Op, exact_size};
+use lus_spec::{Action, Difference, ImageFacts, Op, exact_size};
 use lusd_ceph::Errno;
 use serde_json::json;
 
 use super::asked::Asked;
 use super::confirm::Risks;
-use super::progress::Progress;
 use super::secrets::SecretChanges;
 use super::tls_keys::KeyChanges;
 use super::{ApplyArgs, map_or_empty};
-use crate::access::{auth, impact, lun};
+use crate::access::{impact, lun};
 use crate::cli::confirm::{Findings, Risk};
 use crate::cli::error::{Failure, Result};
-use crate::cli::output::{Reply, count, first_few};
+use crate::cli::output::{Reply, count};
 use crate::cli::text;
 use crate::cluster::session::Session;
 use crate::cluster::{commit, protection};
+use crate::config::executor::{Executor, Source};
+use crate::config::progress::Progress;
 use crate::lu::create::declared::{self, Images};
 use crate::lu::create::layout;
 
@@ -108,12 +109,15 @@ impl ApplyArgs {
                 if self.create_images(&mut found, &mut images).await? {
                     (_, batches, _) = check(&found.new)?;
                 }
-                secrets.set(session).await?;
-                keys.add(session).await?;
-                // An interrupted command would not see these changes again.
-                auth::record_events(session, secrets.subjects().chain(keys.subjects()), "apply").await;
-                let detached = self.commit(session, batches, &limits).await?;
-                change_images(session, found.growing, detached).await?;
+                let executor = Executor {
+                    source: Source::Apply(&self.input),
+                    chap: &secrets.set,
+                    tls_keys: &keys.added,
+                    removed_later: secrets.removed_subjects().chain(keys.removed_subjects()).collect(),
+                    limits: &limits,
+                };
+                let done = executor.run(session, batches).await?;
+                change_images(session, found.growing, done.to_detach).await?;
                 keys.remove(session).await?;
                 secrets.remove_all(session).await
             };
@@ -235,29 +239,6 @@ impl ApplyArgs {
         Ok(!found.missing.is_empty())
     }
 
-    /// Commits the batches. Returns the RBD disks to remove: each of those is an operation that saves the disk's identity
-    /// in its image.
-    async fn commit(&self, session: &Session, batches: Vec<Batch>, limits: &[Ended]) -> Result<Vec<LuName>> {
-        let mut progress =
-            Progress::new("changing the map", batches.iter().map(|batch| batch.steps.len()).sum());
-        let mut detached = Vec::new();
-        for mut batch in batches {
-            let (steps, why) =
-                (batch.steps.len(), format!("apply -i {}{}", self.input.display(), access_changes(&batch)));
-            batch.steps.retain(|step| {
-                let Op::RemoveDisk(name @ LuName::Rbd(_)) = &step.op else { return true };
-                detached.push(name.clone());
-                false
-            });
-            let logins = logins_for(session, &batch).await?;
-            session
-                .change(|map, origin| with_limits(map, batch.change(map, origin, &logins, &why)?, limits))
-                .await?;
-            progress.advance(steps);
-        }
-        Ok(detached)
-    }
-
     fn reply(&self, differences: &[Difference], mut notes: Vec<String>, risks: &Findings<'_>) -> Reply {
         let plain: String = differences.iter().map(|difference| format!("{difference}\n")).collect();
         let json = json!({
@@ -302,31 +283,6 @@ async fn doubtful_names<'a>(
         doubts.extend(doubt.map(|doubt| (*disk, doubt)));
     }
     Ok(doubts)
-}
-
-/// Names the targets and hosts that a batch changes, for `lus events`. Removals come first, because the list is cut.
-fn access_changes(batch: &Batch) -> String {
-    let differences = batch.steps.iter().filter_map(|step| step.difference.as_ref());
-    let mut found = Vec::from_iter(differences.filter(|it| ["target", "host"].contains(&it.kind)));
-    found.sort_by_key(|it| it.action != Action::Remove);
-    match found.is_empty() {
-        true => String::new(),
-        false => format!(": {}", first_few(found.iter().map(ToString::to_string))),
-    }
-}
-
-/// Reads the logins that decide whether the batch may reuse a LUN number, as `lus lun map` does.
-async fn logins_for(session: &Session, batch: &Batch) -> Result<Logins> {
-    let targets = batch.steps.iter().filter_map(|step| match &step.op {
-        Op::Map { target, .. } | Op::Join(target, ..) => Some(target.clone()),
-        _ => None,
-    });
-    let targets: Vec<Iqn> = targets.collect::<BTreeSet<_>>().into_iter().collect();
-    let map = session.map().await?;
-    for target in targets.iter().filter(|target| map.quarantined_luns(target).next().is_some()) {
-        lun::quarantine_logins(session, target).await?;
-    }
-    session.logins(&targets).await
 }
 
 async fn change_images(session: &Session, growing: Vec<(LuName, u64)>, detached: Vec<LuName>) -> Result<()> {

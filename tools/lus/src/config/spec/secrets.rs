@@ -2,7 +2,6 @@
 
 use std::collections::HashSet;
 use std::path::Path;
-use std::time::{Duration, Instant};
 
 use lus_map::{Chap, Credentials, LusMap, Secret, Secrets, SecretsChangeError, Subject};
 use lus_spec::model::{self, Auth, SecretSource, Spec};
@@ -11,7 +10,7 @@ use lusd_ceph::Errno;
 
 use super::ApplyArgs;
 use super::confirm::Risks;
-use crate::access::auth::{self, ACK_TIMEOUT};
+use crate::access::auth;
 use crate::cli::confirm::Risk;
 use crate::cli::error::{Failure, Result};
 use crate::cli::output::count;
@@ -21,7 +20,7 @@ use crate::cluster::session::Session;
 /// The changes to the stored secrets.
 #[derive(Default)]
 pub(super) struct SecretChanges {
-    set: Vec<(Subject, Option<Chap>)>,
+    pub(super) set: Vec<(Subject, Option<Chap>)>,
     removed: Vec<(Subject, Option<Chap>)>,
     pub(super) differences: Vec<Difference>,
 }
@@ -102,32 +101,14 @@ impl SecretChanges {
         Ok(if changes.is_empty() { stored } else { stored.with_changes(&changes)? })
     }
 
-    /// The subjects whose secrets change.
-    pub(super) fn subjects(&self) -> impl Iterator<Item = Subject> {
-        self.set.iter().chain(&self.removed).map(|(subject, _)| subject.clone())
+    /// The subjects whose secrets are removed.
+    pub(super) fn removed_subjects(&self) -> impl Iterator<Item = Subject> {
+        self.removed.iter().map(|(subject, _)| subject.clone())
     }
 
     fn remove(&mut self, subject: &Subject) {
         self.differences.push(Action::Remove.on("chap", subject, ""));
         self.removed.push((subject.clone(), None));
-    }
-
-    /// Stores the new secrets, and waits until every daemon has them. A daemon without them would admit a new host
-    /// without CHAP.
-    pub(super) async fn set(&self, session: &Session) -> Result<()> {
-        let start = Instant::now();
-        while !self.set.is_empty() {
-            match session.change_secrets(|secrets| secrets.with_changes(&self.set).map(Some)).await? {
-                0 => break,
-                missing if start.elapsed() >= ACK_TIMEOUT => {
-                    let why =
-                        format!("{} did not acknowledge the new CHAP secrets", count(missing, "daemon"));
-                    return Err(Failure::new(Errno::EAGAIN, why));
-                }
-                _ => tokio::time::sleep(Duration::from_millis(250)).await,
-            }
-        }
-        Ok(())
     }
 
     /// Removes secrets, once every daemon has the final map. A daemon with an older one would still admit a pruned host.

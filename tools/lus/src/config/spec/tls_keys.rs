@@ -1,4 +1,4 @@
-//! The TLS keys of `lus apply`. A daemon that lacks a key refuses its host, so no step waits for the daemons.
+//! The TLS keys of `lus apply`.
 
 use std::path::Path;
 
@@ -15,11 +15,12 @@ use crate::cli::confirm::Risk;
 use crate::cli::error::{Failure, Result};
 use crate::cli::text;
 use crate::cluster::session::Session;
+use crate::config::executor::store_tls_keys;
 
 /// The changes to the stored keys.
 #[derive(Default)]
 pub(super) struct KeyChanges {
-    added: Vec<(HostKey, TlsChange)>,
+    pub(super) added: Vec<(HostKey, TlsChange)>,
     removed: Vec<(HostKey, TlsChange)>,
     pub(super) differences: Vec<Difference>,
 }
@@ -97,25 +98,13 @@ impl KeyChanges {
         Ok(changes)
     }
 
-    /// The hosts whose keys change.
-    pub(super) fn subjects(&self) -> impl Iterator<Item = Subject> {
-        self.added.iter().chain(&self.removed).map(|(host, _)| subject(host))
-    }
-
-    /// Stores the new keys, before the map requires them.
-    pub(super) async fn add(&self, session: &Session) -> Result<()> {
-        store(session, &self.added).await
+    /// The hosts whose keys are removed.
+    pub(super) fn removed_subjects(&self) -> impl Iterator<Item = Subject> {
+        self.removed.iter().map(|(host, _)| subject(host))
     }
 
     /// Removes the keys that the final map does not require.
     pub(super) async fn remove(&self, session: &Session) -> Result<()> {
-        store(session, &self.removed).await
+        store_tls_keys(session, &self.removed).await
     }
-}
-
-async fn store(session: &Session, changes: &[(HostKey, TlsChange)]) -> Result<()> {
-    if !changes.is_empty() {
-        session.change_secrets(|secrets| secrets.with_tls(changes, session.now())).await?;
-    }
-    Ok(())
 }
