@@ -39,7 +39,7 @@ use lusd_control::rados::Rados;
 use lusd_control::rados::clients::DataClient;
 use lusd_control::rados::fencer::Fencer;
 use lusd_control::rados::librbd::{self, Ceph};
-use lusd_control::withdrawal::Withdrawal;
+use lusd_control::self_isolation::SelfIsolation;
 use lusd_nvme_tcp::ports::Ports;
 use lusd_peer::{HeartbeatThread, Peers};
 use lusd_rbd::settings::LibradosSettings;
@@ -161,7 +161,7 @@ pub async fn run(
             _ => return Err(error),
         },
     };
-    running.withdraw_when_partitioned(helper.clone());
+    running.self_isolate_when_partitioned(helper.clone());
     running.hold_floating_portals(helper.clone());
     let serving = Arc::new(running.serving());
     // The metrics server stops when this function returns.
@@ -558,9 +558,9 @@ impl Running {
     }
 
     /// Starts the task that takes this daemon out of service while it reaches no other daemon.
-    fn withdraw_when_partitioned(&mut self, helper: Arc<Helper>) {
+    fn self_isolate_when_partitioned(&mut self, helper: Arc<Helper>) {
         let Some(peers) = &self.peers else { return };
-        let withdrawal = Withdrawal {
+        let self_isolation = SelfIsolation {
             me: self.plane.key().clone(),
             store: self.store.clone(),
             maps: self.plane.map_watch().maps(),
@@ -569,7 +569,7 @@ impl Running {
             helper,
             condition: self.plane.condition(),
         };
-        self.plane.spawn(TaskKind::Withdrawal, withdrawal.run());
+        self.plane.spawn(TaskKind::SelfIsolation, self_isolation.run());
     }
 
     /// Starts the task that serves the floating portals which the map places on this daemon.

@@ -6,16 +6,16 @@
 //! `to_fence`, in the same map change that replaces the predecessor.
 
 mod portals;
+mod self_isolation;
 mod standing;
-mod withdrawal;
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::num::NonZeroU16;
 
 pub use portals::{announce, announce_nvme};
+pub use self_isolation::{is_dispensable, rejoin, self_isolate};
 pub use standing::{declare_down, drain, leave, mark_down, rm, set_in, set_out};
-pub use withdrawal::{is_dispensable, rejoin, withdraw};
 
 use super::leader;
 use super::placement::{PLACED_PER_STEP_MAX, place};

@@ -23,8 +23,8 @@ pub(crate) const STORED_DOWN_PREFIX: &str = "down ";
 /// Prefix of the map history entry for a fenced client: `fence ADDRESS: REASON`. Do not reword it: histories written by
 /// released versions contain this text, and it is parsed back.
 pub(crate) const STORED_FENCE_PREFIX: &str = "fence ";
-/// End of the map history entry with which a partitioned daemon withdraws. The entry is parsed back.
-pub(crate) const STORED_WITHDRAWAL_SUFFIX: &str = "reaches no other daemon";
+/// End of the map history entry with which a partitioned daemon isolates itself. The entry is parsed back.
+pub(crate) const STORED_SELF_ISOLATION_SUFFIX: &str = "reaches no other daemon";
 /// Prefix of the map history entry for a changed secret: `auth VERB TARGET [HOST]`. The entry is parsed back.
 pub(crate) const STORED_AUTH_PREFIX: &str = "auth ";
 /// Prefix of the map history entry for a restore. The entry is parsed back.
@@ -354,9 +354,10 @@ impl EventCollector<'_> {
             self.push(EventKind::Daemon, subject(), word.to_owned());
         }
         if old.leaving != new.leaving && new.state.is_up() {
-            let withdraws = self.increment.is_some_and(|it| it.why.ends_with(STORED_WITHDRAWAL_SUFFIX));
-            let reason = match (new.leaving, withdraws) {
-                (true, true) => STORED_WITHDRAWAL_SUFFIX,
+            let self_isolates =
+                self.increment.is_some_and(|it| it.why.ends_with(STORED_SELF_ISOLATION_SUFFIX));
+            let reason = match (new.leaving, self_isolates) {
+                (true, true) => STORED_SELF_ISOLATION_SUFFIX,
                 (true, false) => "shutting down",
                 (false, _) => "serves again",
             };

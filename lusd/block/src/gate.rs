@@ -5,7 +5,7 @@
 //!            open(epoch)                 shut()
 //!   Shut ───────────────► Open ───────────────────► Shut(draining)  ──drained()──► nothing is in flight
 //!                          │  ▲                        │
-//!                 barrier()│  │drop(Barrier)           │ revoke(): in-flight operations get no status
+//!                 quiesce()│  │drop(Quiesced)          │ revoke(): in-flight operations get no status
 //!                          ▼  │                        ▼
 //!                         Held (new I/O waits)        Shut(revoked)
 //! ```
@@ -51,7 +51,7 @@ const EPOCH_MAX: u64 = u64::MAX >> 2;
 
 const MODE_SHUT: u64 = 0;
 const MODE_OPEN: u64 = 1;
-/// The LU is temporarily quiesced by `Gate::barrier`. New operations wait until I/O resumes under the same ownership
+/// The LU is temporarily quiesced by `Gate::quiesce`. New operations wait until I/O resumes under the same ownership
 /// epoch.
 const MODE_HELD: u64 = 2;
 /// This daemon has lost the LU. No new operation is admitted, and those admitted under this ownership epoch must not be
@@ -82,7 +82,7 @@ pub enum EnterError {
 
 /// The decision of [`Gate::leave`] on whether a completed operation's status may be sent.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Verdict {
+pub enum Disposition {
     /// The ownership epoch under which the operation entered is still valid, so its status may be sent.
     Answer,
     /// The LU was lost while the operation was in flight. No status may be sent, and the session must be reset.
@@ -124,8 +124,8 @@ pub struct Gate {
     transitions: AtomicU64,
     /// Notified on every mode change, and when an operation leaves while the gate is not open or a range is locked.
     changed: Notify,
-    /// Ensures that only one task at a time quiesces the LU with `Gate::barrier`.
-    barrier: tokio::sync::Mutex<()>,
+    /// Ensures that only one task at a time quiesces the LU with `Gate::quiesce`.
+    quiescing: tokio::sync::Mutex<()>,
 }
 
 impl std::fmt::Debug for Gate {
@@ -155,7 +155,7 @@ impl Gate {
             range_locks: RangeLocks::default(),
             transitions: AtomicU64::new(0),
             changed: Notify::new(),
-            barrier: tokio::sync::Mutex::new(()),
+            quiescing: tokio::sync::Mutex::new(()),
         }
     }
 
@@ -216,7 +216,7 @@ impl Gate {
 
     /// Locks `ranges` for the in-flight operation that holds `permit`, so that later overlapping operations are blocked
     /// until it leaves the gate. Exclusive operations on other ranges no longer wait for this operation, but drains and
-    /// barriers still do. If `ranges` is empty, no other I/O is blocked.
+    /// `quiesce` still do. If `ranges` is empty, no other I/O is blocked.
     pub fn lock_ranges(&self, permit: &mut Permit, ranges: &[Range]) {
         let (shard, lane) = (permit.shard as usize, usize::from(permit.lane));
         if lane == LANE_LOCKED {
@@ -260,14 +260,15 @@ impl Gate {
     /// Stops counting a completed operation as in flight, and rechecks the LU's ownership before the operation's status
     /// is sent. May be called on any thread.
     #[inline(always)]
-    pub fn leave(&self, mut permit: Permit) -> Verdict {
+    pub fn leave(&self, mut permit: Permit) -> Disposition {
         permit.spent = true;
-        let verdict = if self.is_revoked(permit.epoch) { Verdict::Revoked } else { Verdict::Answer };
+        let disposition =
+            if self.is_revoked(permit.epoch) { Disposition::Revoked } else { Disposition::Answer };
         if let Some(claim) = permit.range_lock.take() {
             self.range_locks.unlock(claim);
         }
         self.leave_lane(permit.shard as usize, usize::from(permit.lane));
-        verdict
+        disposition
     }
 
     /// Returns whether the LU's ownership under `epoch` was lost or superseded, so that operations admitted under it
@@ -390,22 +391,22 @@ impl Gate {
     }
 
     /// Quiesces the LU: blocks new operations and waits for in-flight ones, until the returned guard is dropped. Used
-    /// for rare events such as a handover. A hung operation blocks the barrier and with it all new I/O, so the caller
+    /// for rare events such as a handover. A hung operation blocks this call and with it all new I/O, so the caller
     /// should apply a timeout.
     ///
     /// Returns `None` if the gate is shut or gets shut during the wait, even if it has reopened since.
-    pub async fn barrier(&self) -> Option<Barrier<'_>> {
-        let guard = self.barrier.lock().await;
+    pub async fn quiesce(&self) -> Option<Quiesced<'_>> {
+        let guard = self.quiescing.lock().await;
         let open = self.state.fetch_update(SeqCst, SeqCst, |word| {
             let (epoch, mode) = split(word);
             (mode == MODE_OPEN).then(|| join(epoch, MODE_HELD))
         });
         let held = join(split(open.ok()?).0, MODE_HELD);
         // From here on, dropping the guard resumes I/O on the LU, even if this future is cancelled while it waits.
-        let barrier = Barrier { gate: self, _guard: guard };
+        let quiesced = Quiesced { gate: self, _guard: guard };
         let is_held = || self.state.load(SeqCst) == held;
         self.wait_until(|| !is_held() || self.in_flight() == 0).await;
-        is_held().then_some(barrier)
+        is_held().then_some(quiesced)
     }
 }
 
@@ -415,13 +416,13 @@ impl InFlight {
     }
 }
 
-/// Guard that keeps the LU quiesced: new operations wait until it is dropped. See [`Gate::barrier`].
-pub struct Barrier<'a> {
+/// Guard that keeps the LU quiesced: new operations wait until it is dropped. See [`Gate::quiesce`].
+pub struct Quiesced<'a> {
     gate: &'a Gate,
     _guard: tokio::sync::MutexGuard<'a, ()>,
 }
 
-impl Drop for Barrier<'_> {
+impl Drop for Quiesced<'_> {
     fn drop(&mut self) {
         let _ = self.gate.state.fetch_update(SeqCst, SeqCst, |word| {
             let (epoch, mode) = split(word);
@@ -448,7 +449,7 @@ mod tests {
         gate.open(LuEpoch(3));
         let permit = gate.enter(0).unwrap();
         assert_eq!(permit.epoch(), LuEpoch(3));
-        assert_eq!(gate.leave(permit), Verdict::Answer);
+        assert_eq!(gate.leave(permit), Disposition::Answer);
         assert_eq!(gate.in_flight(), 0);
     }
 
@@ -458,7 +459,7 @@ mod tests {
         let permit = gate.enter(1).unwrap();
         gate.shut();
         assert_eq!(gate.enter(0).unwrap_err(), EnterError::Shut);
-        assert_eq!(gate.leave(permit), Verdict::Answer);
+        assert_eq!(gate.leave(permit), Disposition::Answer);
     }
 
     #[test]
@@ -467,12 +468,12 @@ mod tests {
         let permit = gate.enter(0).unwrap();
         gate.revoke();
         gate.shut();
-        assert_eq!(gate.leave(permit), Verdict::Revoked);
+        assert_eq!(gate.leave(permit), Disposition::Revoked);
         let gate = opened(1);
         let permit = gate.enter(0).unwrap();
         gate.shut();
         gate.open(LuEpoch(2));
-        assert_eq!(gate.leave(permit), Verdict::Revoked);
+        assert_eq!(gate.leave(permit), Disposition::Revoked);
     }
 
     #[test]
@@ -504,26 +505,26 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn barrier_blocks_new_operations_until_dropped() {
+    async fn quiesce_blocks_new_operations_until_dropped() {
         let gate = opened(1);
         let inside = gate.enter(0).unwrap();
-        let mut waiting = poll_manually(gate.barrier());
+        let mut waiting = poll_manually(gate.quiesce());
         assert!(!waiting.ready());
         assert_eq!(gate.enter(0).unwrap_err(), EnterError::Held);
-        assert_eq!(gate.leave(inside), Verdict::Answer);
-        let barrier =
-            waiting.take().expect("the barrier is ready after the last operation").expect("still open");
+        assert_eq!(gate.leave(inside), Disposition::Answer);
+        let quiesced =
+            waiting.take().expect("the LU is quiesced after the last operation").expect("still open");
         assert_eq!(gate.enter(1).unwrap_err(), EnterError::Held);
-        drop(barrier);
+        drop(quiesced);
         let permit = gate.enter(1).unwrap();
         gate.leave(permit);
     }
 
     #[tokio::test]
-    async fn cancelling_a_pending_barrier_lets_operations_enter_the_gate_again() {
+    async fn cancelling_a_pending_quiesce_lets_operations_enter_the_gate_again() {
         let gate = opened(1);
         let inside = gate.enter(0).unwrap();
-        let mut waiting = poll_manually(gate.barrier());
+        let mut waiting = poll_manually(gate.quiesce());
         assert!(!waiting.ready());
         drop(waiting);
         let again = gate.enter(0).unwrap();
@@ -531,12 +532,12 @@ mod tests {
         gate.leave(inside);
     }
 
-    /// The daemon loses the LU and regains it under a new epoch, all before the waiting barrier is polled again.
+    /// The daemon loses the LU and regains it under a new epoch, all before the waiting `quiesce` is polled again.
     #[tokio::test]
-    async fn pending_barrier_fails_when_the_epoch_changes() {
+    async fn pending_quiesce_fails_when_the_epoch_changes() {
         let gate = opened(1);
         let inside = gate.enter(0).unwrap();
-        let mut waiting = poll_manually(gate.barrier());
+        let mut waiting = poll_manually(gate.quiesce());
         assert!(!waiting.ready());
         gate.revoke();
         gate.open(LuEpoch(2));
@@ -545,14 +546,14 @@ mod tests {
         drop(waiting);
         gate.leave(inside);
         gate.leave(busy);
-        assert!(poll_manually(gate.barrier()).take().expect("nothing is in flight").is_some());
+        assert!(poll_manually(gate.quiesce()).take().expect("nothing is in flight").is_some());
     }
 
     #[tokio::test]
-    async fn pending_barrier_fails_when_the_gate_is_revoked() {
+    async fn pending_quiesce_fails_when_the_gate_is_revoked() {
         let gate = opened(1);
         let inside = gate.enter(0).unwrap();
-        let mut waiting = poll_manually(gate.barrier());
+        let mut waiting = poll_manually(gate.quiesce());
         assert!(!waiting.ready());
         gate.revoke();
         gate.leave(inside);
@@ -591,7 +592,7 @@ mod tests {
     }
 
     #[test]
-    fn gate_barrier_and_drain_complete_while_other_threads_keep_entering_the_gate() {
+    fn gate_quiesce_and_drain_complete_while_other_threads_keep_entering_the_gate() {
         use std::sync::Arc;
         use std::sync::atomic::AtomicBool;
         let gate = Arc::new(opened(1));
@@ -619,11 +620,11 @@ mod tests {
                 std::thread::yield_now();
             }
             runtime.block_on(async {
-                let barrier = gate.barrier().await.unwrap();
-                // Check the barrier by trying to enter. The in-flight count need not be zero, because it briefly
+                let quiesced = gate.quiesce().await.unwrap();
+                // Check the gate by trying to enter. The in-flight count need not be zero, because it briefly
                 // includes each thread that the gate refuses.
                 assert!(gate.enter(0).is_err());
-                drop(barrier);
+                drop(quiesced);
                 gate.shut();
                 gate.drained().await;
                 gate.open(LuEpoch(epoch));

@@ -31,7 +31,7 @@ use tokio::sync::oneshot;
 
 use crate::backend::context::ShardContext;
 use crate::backend::{BackendError, Primitive, Submitted};
-use crate::gate::{LuEpoch, Permit, Verdict};
+use crate::gate::{Disposition, LuEpoch, Permit};
 use crate::lu::Unit;
 use crate::slow_ops::{SlowOpScan, SlowOpState};
 pub use crate::work::TaskStamp;
@@ -168,8 +168,8 @@ pub fn leave(unit: &Unit, permit: Permit, error: Option<BackendError>) -> Result
         unit.lost(permit.epoch(), error == Some(BackendError::Unknown));
     }
     match unit.gate.leave(permit) {
-        Verdict::Answer if !lost => Ok(()),
-        Verdict::Answer | Verdict::Revoked => Err(Failure::Revoked),
+        Disposition::Answer if !lost => Ok(()),
+        Disposition::Answer | Disposition::Revoked => Err(Failure::Revoked),
     }
 }
 

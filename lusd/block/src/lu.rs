@@ -60,8 +60,8 @@ pub struct Unit {
     throttle: ArcSwapOption<Throttle>,
     /// See [`Unit::detects_zeroes`].
     detects_zeroes: AtomicBool,
-    /// See [`Unit::is_withdrawn`].
-    is_withdrawn: AtomicBool,
+    /// See [`Unit::is_out_of_service`].
+    is_out_of_service: AtomicBool,
     /// The TAS bit of the Control mode page at the time when tasks were last aborted.
     tas_at_abort: AtomicBool,
     /// The highest ownership epoch in which this daemon lost the LU or an operation had an unknown outcome. Recorded
@@ -106,7 +106,7 @@ impl Unit {
             throttle: ArcSwapOption::empty(),
             detects_zeroes: AtomicBool::new(false),
             barriers: BarrierLog::default(),
-            is_withdrawn: AtomicBool::new(false),
+            is_out_of_service: AtomicBool::new(false),
             tas_at_abort: AtomicBool::new(true),
             lost_epoch: AtomicU64::new(0),
             lost: Notify::new(),
@@ -136,7 +136,7 @@ impl Unit {
     }
 
     /// Removes and returns the backend. The caller must either have marked the LU's ownership as lost (`Gate::revoke`),
-    /// or keep I/O quiesced (`Gate::barrier`) until it calls `Gate::shut`.
+    /// or keep I/O quiesced (`Gate::quiesce`) until it calls `Gate::shut`.
     pub fn retire_backend(&self) -> Option<SharedBackend> {
         self.backend.swap(None)
     }
@@ -182,7 +182,7 @@ impl Unit {
     }
 
     /// Replaces the back end if resizing it to `capacity` bytes needs a new one. The caller must have quiesced the LU
-    /// with `Gate::barrier`.
+    /// with `Gate::quiesce`.
     pub fn resize_backend(&self, capacity: u64) {
         if let Some(other) = self.backend.load().as_ref().and_then(|backend| backend.resize(capacity)) {
             self.reads_into_buffers.store(other.read_needs_buffer(), SeqCst);
@@ -208,16 +208,16 @@ impl Unit {
     }
 
     /// Returns true while the LU is out of service and its contents may be replaced, as by a rollback.
-    pub fn is_withdrawn(&self) -> bool {
-        self.is_withdrawn.load(SeqCst)
+    pub fn is_out_of_service(&self) -> bool {
+        self.is_out_of_service.load(SeqCst)
     }
 
-    /// Sets the configured write protection and [`Unit::is_withdrawn`]. Returns true if either has changed, and the caller
+    /// Sets the configured write protection and [`Unit::is_out_of_service`]. Returns true if either has changed, and the caller
     /// must then have the connections end their waiting writes.
-    pub fn restrict(&self, read_only: bool, is_withdrawn: bool) -> bool {
-        let before = (self.scsi.is_read_only(), self.is_withdrawn.swap(is_withdrawn, SeqCst));
+    pub fn restrict(&self, read_only: bool, is_out_of_service: bool) -> bool {
+        let before = (self.scsi.is_read_only(), self.is_out_of_service.swap(is_out_of_service, SeqCst));
         self.scsi.set_read_only(read_only);
-        before != (read_only, is_withdrawn)
+        before != (read_only, is_out_of_service)
     }
 
     /// Returns whether the LU has QoS limits.

@@ -40,7 +40,7 @@ pub use self::queue::{PrRequest, PrRequestQueue, Reply};
 use crate::barrier::may_start;
 use crate::lu::Unit;
 use crate::service::BlockService;
-use crate::stale::Verdict;
+use crate::stale::Ruling;
 
 /// Interval at which queued reservation requests are checked, and failed if aborted or expired, while an earlier
 /// request is blocking the queue. Also the delay before a failed confirmation is repeated.
@@ -219,9 +219,9 @@ pub async fn execute(
         if let Some(reply) = ask.rejection(unit) {
             break reply;
         }
-        let verdict =
-            ask.change.as_ref().map(|change| change.verdict(&unit.uses, clock::now(), service.stall_bound));
-        if verdict.is_some_and(|verdict| verdict != Verdict::Start) {
+        let ruling =
+            ask.change.as_ref().map(|change| change.ruling(&unit.uses, clock::now(), service.stall_bound));
+        if ruling.is_some_and(|ruling| ruling != Ruling::Start) {
             break Reply::Busy;
         }
         let decision = ask.request.as_ref().map(|request| unit.scsi.decide(&ask.nexus, request));

@@ -4,7 +4,7 @@
 //! A *change* is a command that modifies data, reservations or mode pages. It is dated only by what its host has
 //! acknowledged ([`Proof`]). The LU's owner then decides:
 //!
-//! | proven time | since then, the LU was used by | verdict |
+//! | proven time | since then, the LU was used by | ruling |
 //! |---|---|---|
 //! | within the stall bound | anybody | start |
 //! | older | no other session | start, with the blocks locked |
@@ -15,7 +15,7 @@
 //! Against a change that could have started, but waits at the owner, only the uses of its own blocks count ([`Watch`]).
 //!
 //! Every command records its use before it checks the range locks, and a late change locks its blocks before the final
-//! verdict. So a newer command either appears in the history or waits for the change.
+//! ruling. So a newer command either appears in the history or waits for the change.
 
 mod check;
 mod history;
@@ -68,7 +68,7 @@ impl Proof {
         Self { time, is_confirmation: Check::Confirmation.is_on() }
     }
 
-    /// Returns true if a change with this proof needs a [`Verdict`].
+    /// Returns true if a change with this proof needs a [`Ruling`].
     #[inline]
     pub fn is_late(&self, now: Instant, stall_bound: Duration) -> bool {
         self.is_confirmation || is_older(self.time, stall_bound, now) && Check::Age.is_on()
@@ -77,7 +77,7 @@ impl Proof {
 
 /// The decision about a change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum Ruling {
     /// The change cannot overwrite newer data.
     Start,
     /// The change must wait until its host has answered a ping.
@@ -101,30 +101,30 @@ pub struct Change {
 
 impl Change {
     /// Applies the rule at `now`.
-    pub fn verdict(&self, history: &UseHistory, now: Instant, stall_bound: Duration) -> Verdict {
-        self.watched_verdict(history, None, now, stall_bound)
+    pub fn ruling(&self, history: &UseHistory, now: Instant, stall_bound: Duration) -> Ruling {
+        self.watched_ruling(history, None, now, stall_bound)
     }
 
-    /// Applies the rule to a change that had the verdict `Start` after its `watch` began.
-    pub fn watched_verdict(
+    /// Applies the rule to a change that had the ruling `Start` after its `watch` began.
+    pub fn watched_ruling(
         &self,
         history: &UseHistory,
         watch: Option<&Watch>,
         now: Instant,
         stall_bound: Duration,
-    ) -> Verdict {
+    ) -> Ruling {
         if !self.proof.is_late(now, stall_bound) {
-            return Verdict::Start;
+            return Ruling::Start;
         }
         let is_silent = is_older(self.answered.max(self.proof.time), stall_bound, now);
         let used_by = history.used_since(&self.user, self.proof.time);
         match watch.map_or(used_by, |watch| watch.used_by().min(used_by)) {
-            UsedBy::Nobody if Check::Alone.is_on() => Verdict::Start,
-            UsedBy::OwnHost if Check::OwnHost.is_on() => Verdict::Refuse,
-            UsedBy::OtherOwner => Verdict::Moved,
-            UsedBy::OtherHosts if !Check::OtherHosts.is_on() => Verdict::Start,
-            _ if is_silent => Verdict::Ask,
-            _ => Verdict::Start,
+            UsedBy::Nobody if Check::Alone.is_on() => Ruling::Start,
+            UsedBy::OwnHost if Check::OwnHost.is_on() => Ruling::Refuse,
+            UsedBy::OtherOwner => Ruling::Moved,
+            UsedBy::OtherHosts if !Check::OtherHosts.is_on() => Ruling::Start,
+            _ if is_silent => Ruling::Ask,
+            _ => Ruling::Start,
         }
     }
 }
@@ -135,18 +135,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn verdict_follows_from_the_proof_the_answer_and_the_other_sessions() {
+    fn ruling_follows_from_the_proof_the_answer_and_the_other_sessions() {
         let (acknowledged, confirmed): (fn(_) -> _, fn(_) -> _) = (Proof::acknowledged, Proof::confirmed);
         // The change comes from the host "a", and is judged at 20 s. The other session used the LU at 19 s.
         for (proof, proven, answered, other, expected) in [
-            (acknowledged, 17, 17, Some("a"), Verdict::Start),
-            (acknowledged, 16, 16, None, Verdict::Start),
-            (acknowledged, 16, 16, Some("b"), Verdict::Ask),
-            (acknowledged, 10, 17, Some("b"), Verdict::Start),
-            (acknowledged, 16, 20, Some("a"), Verdict::Refuse),
-            (confirmed, 18, 10, Some("a"), Verdict::Refuse),
-            (confirmed, 18, 10, Some("b"), Verdict::Start),
-            (confirmed, 16, 10, Some("b"), Verdict::Ask),
+            (acknowledged, 17, 17, Some("a"), Ruling::Start),
+            (acknowledged, 16, 16, None, Ruling::Start),
+            (acknowledged, 16, 16, Some("b"), Ruling::Ask),
+            (acknowledged, 10, 17, Some("b"), Ruling::Start),
+            (acknowledged, 16, 20, Some("a"), Ruling::Refuse),
+            (confirmed, 18, 10, Some("a"), Ruling::Refuse),
+            (confirmed, 18, 10, Some("b"), Ruling::Start),
+            (confirmed, 16, 10, Some("b"), Ruling::Ask),
         ] {
             let (history, start) = (UseHistory::default(), Instant::now());
             let at = |seconds| start + Duration::from_secs(seconds);
@@ -156,7 +156,7 @@ mod tests {
             let change =
                 Change { user: history.user("a", 1), proof: proof(at(proven)), answered: at(answered) };
             assert_eq!(
-                change.verdict(&history, at(20), STALL_BOUND),
+                change.ruling(&history, at(20), STALL_BOUND),
                 expected,
                 "{proven} {answered} {other:?}"
             );

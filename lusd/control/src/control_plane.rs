@@ -432,7 +432,7 @@ impl<F: FrontEnd> ControlPlane<F> {
         self.leads.clone()
     }
 
-    /// Returns the state that the watchdog shares with the withdrawal task.
+    /// Returns the state that the watchdog shares with the self-isolation task.
     pub fn condition(&self) -> Arc<Condition> {
         self.condition.clone()
     }

@@ -22,5 +22,5 @@ pub mod mgr_reporter;
 pub mod owner;
 pub mod portals;
 pub mod rados;
+pub mod self_isolation;
 pub mod watchdog;
-pub mod withdrawal;

@@ -9,7 +9,7 @@
 //!
 //! Silent OSDs alone prove nothing, because they may be silent to every daemon. While the map's OSD is silent, the
 //! watchdog therefore also asks the monitors whether this daemon has been fenced, and then ends the instance. A
-//! [withdrawn](crate::withdrawal) daemon is isolated too.
+//! [self-isolated](crate::self_isolation) daemon is isolated too.
 //!
 //! If a data client gets stuck while it opens images, these are first marked as [suspect](lus_map::Lu::suspect), so
 //! that they cannot hang the next daemon too. If the client stays stuck, the daemon restarts. A data client that
@@ -60,13 +60,13 @@ const HUNG_AFTER: Duration = Duration::from_secs(2);
 /// the daemon cannot fence meanwhile.
 const MONITORS_REPORTED_AFTER: Duration = Duration::from_secs(10);
 
-/// The state that the watchdog shares with the [withdrawal](crate::withdrawal) task.
+/// The state that the watchdog shares with the [self-isolation](crate::self_isolation) task.
 #[derive(Debug, Default)]
 pub struct Condition {
     /// Set by the watchdog while the monitors do not respond.
     pub(crate) lacks_monitors: AtomicBool,
     /// While this is set, the watchdog keeps the daemon isolated.
-    pub(crate) is_withdrawn: AtomicBool,
+    pub(crate) is_self_isolated: AtomicBool,
 }
 
 /// The watchdog task, with the components that it pings and notifies.
@@ -93,7 +93,7 @@ pub struct Watchdog {
     pub service: Arc<BlockService>,
     /// The peer links, used to tell other daemons when RADOS is unresponsive.
     pub peers: Option<Arc<dyn PeerLinks>>,
-    /// Shared with the withdrawal task.
+    /// Shared with the self-isolation task.
     pub condition: Arc<Condition>,
 }
 
@@ -158,8 +158,10 @@ impl Watchdog {
             let mut found = pulses.check(now, self.service.completions());
             let lacks_osds = self.check_osds(&pulses, now);
             found.cut |= lacks_osds;
-            let withdrawn = self.condition.is_withdrawn.load(Relaxed).then_some(Isolation::Withdrawn);
-            found.isolation = withdrawn.or(found.isolation).or(lacks_osds.then_some(Isolation::OsdsSilent));
+            let self_isolated =
+                self.condition.is_self_isolated.load(Relaxed).then_some(Isolation::SelfIsolated);
+            found.isolation =
+                self_isolated.or(found.isolation).or(lacks_osds.then_some(Isolation::OsdsSilent));
             self.check_monitors(&pulses, now);
             match (&found.stuck, &suspects) {
                 (Some(Component::Data(addr)), None) if found.stuck != findings.stuck => {

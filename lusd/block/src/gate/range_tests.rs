@@ -50,7 +50,7 @@ fn io_that_overlaps_an_exclusive_operation_is_blocked_until_that_operation_ends(
     let flush = gate.enter_on(1, &[], &second, &no_stalls()).unwrap();
     let other = gate.enter_exclusive(1, &[range(20, 5)], &second, &no_stalls()).unwrap();
     assert!(!woken(&second));
-    assert_eq!(gate.leave(exclusive), Verdict::Answer);
+    assert_eq!(gate.leave(exclusive), Disposition::Answer);
     assert!(woken(&second) && !woken(&second), "once");
     assert!(!woken(&first));
     let again = gate.enter_on(1, &[range(19, 1)], &second, &no_stalls()).unwrap();
@@ -117,25 +117,25 @@ fn exclusive_operation_still_waits_for_earlier_io_after_another_cancels_its_wait
 }
 
 #[test]
-fn barrier_waits_for_exclusive_io_and_revoking_the_gate_suppresses_its_response() {
+fn quiesce_waits_for_exclusive_io_and_revoking_the_gate_suppresses_its_response() {
     let gate = opened();
     let permit = gate.enter_exclusive(0, &[range(0, 1)], &waker(), &no_stalls()).unwrap();
-    let mut barrier = Box::pin(async { drop(gate.barrier().await.expect("open")) });
-    assert!(!is_ready(&mut barrier));
+    let mut quiesce = Box::pin(async { drop(gate.quiesce().await.expect("open")) });
+    assert!(!is_ready(&mut quiesce));
     assert_eq!(
         gate.enter_exclusive(0, &[range(5, 1)], &waker(), &no_stalls()).unwrap_err(),
         EnterError::Held
     );
-    assert_eq!(gate.leave(permit), Verdict::Answer);
-    assert!(is_ready(&mut barrier));
-    drop(barrier);
+    assert_eq!(gate.leave(permit), Disposition::Answer);
+    assert!(is_ready(&mut quiesce));
+    drop(quiesce);
     let permit = gate.enter_exclusive(0, &[range(0, 1)], &waker(), &no_stalls()).unwrap();
     gate.revoke();
     assert_eq!(
         gate.enter_exclusive(0, &[range(5, 1)], &waker(), &no_stalls()).unwrap_err(),
         EnterError::Shut
     );
-    assert_eq!(gate.leave(permit), Verdict::Revoked);
+    assert_eq!(gate.leave(permit), Disposition::Revoked);
     assert_eq!(gate.in_flight(), 0);
 }
 
@@ -162,7 +162,7 @@ fn range_lock_blocks_only_overlapping_io() {
     let disjoint = gate.enter_exclusive(1, &[range(30, 1)], &second, &no_stalls()).unwrap();
     assert!(is_ready(&mut Box::pin(gate.wait_exclusive(&disjoint))), "locks on other ranges are not awaited");
     gate.leave(disjoint);
-    assert_eq!(gate.leave(write), Verdict::Answer);
+    assert_eq!(gate.leave(write), Disposition::Answer);
     assert!(woken(&second) && is_ready(&mut waits));
     drop(waits);
     gate.leave(overlapping);
@@ -182,7 +182,7 @@ fn range_lock_from_an_old_lu_epoch_does_not_block_io_in_the_new_epoch() {
     let new = gate.enter_on(0, &[range(0, 1)], &waker(), &no_stalls()).unwrap();
     assert_eq!(
         [old, late, new].map(|permit| gate.leave(permit)),
-        [Verdict::Revoked, Verdict::Revoked, Verdict::Answer]
+        [Disposition::Revoked, Disposition::Revoked, Disposition::Answer]
     );
 }
 

@@ -43,7 +43,7 @@ impl<F: FrontEnd> ControlPlane<F> {
             TaskKind::Watchdog,
             TaskKind::Announcer,
             TaskKind::PortalAgent,
-            TaskKind::Withdrawal,
+            TaskKind::SelfIsolation,
         ]);
         self.shared.service.set_isolated(true);
         self.front_end.abort().await;
@@ -56,7 +56,7 @@ impl<F: FrontEnd> ControlPlane<F> {
     /// Hands over all LUs and floating portals, waits until hosts have moved their I/O to other paths, and asks them to
     /// log out. In this order the hosts keep a working path throughout.
     pub async fn leave(&mut self) {
-        self.tasks.stop(&[TaskKind::Withdrawal]).await;
+        self.tasks.stop(&[TaskKind::SelfIsolation]).await;
         let (counts, timeout) = (self.reconciler.counts.clone(), self.shared.drain_timeout);
         match while_progressing(counts, timeout, self.on_drain_progress, self.hand_over_all()).await {
             Some(Ok(true)) => info!("all logical units handed over"),

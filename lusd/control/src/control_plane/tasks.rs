@@ -15,8 +15,8 @@ pub enum TaskKind {
     Announcer,
     /// The task that holds floating portals. It stops once the sessions are closed, or the daemon instance ends.
     PortalAgent,
-    /// The task that withdraws a partitioned daemon. It stops before a shutdown hands the LUs over, which it could undo.
-    Withdrawal,
+    /// The task that isolates a partitioned daemon. It stops before a shutdown hands the LUs over, which it could undo.
+    SelfIsolation,
     /// Reports status to Ceph. Stops when a clean shutdown stops accepting connections.
     Reporter,
     /// A task that follows the blocklist, the OSD map, or the daemon's cephx key and caps, or runs schedules. It stops once

@@ -147,7 +147,7 @@ impl Task {
         let Some(size) = now.backend.size_bytes().filter(|size| *size != unit.scsi.capacity_bytes()) else {
             return;
         };
-        let Some(_barrier) = unit.gate.barrier().await else { return };
+        let Some(_quiesced) = unit.gate.quiesce().await else { return };
         // Commands that are blocked during the resize check the capacity again before they are submitted.
         self.resize(unit, size);
         unit.resize_backend(size);

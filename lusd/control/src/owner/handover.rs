@@ -191,10 +191,10 @@ impl Task {
             backoff.postpone();
             return HandoverOutcome::Stays;
         }
-        // This barrier makes the LU's new commands wait until this function returns, or until this daemon stops serving
+        // Quiescing makes the LU's new commands wait until this function returns, or until this daemon stops serving
         // the LU.
-        let mut gate = pin!(unit.gate.barrier());
-        // `drained` owns the barrier and keeps it until this function returns.
+        let mut gate = pin!(unit.gate.quiesce());
+        // `drained` owns the guard and keeps it until this function returns.
         let drained = timeout(HOLD_TIMEOUT, &mut gate).await;
         let stop = match drained {
             Ok(Some(_)) => self.may_release(unit, held, epoch).await.err(),
@@ -205,7 +205,7 @@ impl Task {
         match stop {
             None => {}
             Some(Stop::Lost) => {
-                // Revoke ownership before dropping the barrier, or the blocked commands would be submitted.
+                // Revoke ownership before dropping the guard, or the blocked commands would be submitted.
                 unit.lost(epoch, false);
                 return HandoverOutcome::Lost;
             }

@@ -16,7 +16,7 @@ use std::time::Duration;
 use lus_map::operation::Operation;
 use lus_map::request::{BEING_MIRRORED, BEING_READ, MemberOutcome, SnapshotRequest, SnapshotStep};
 use lus_map::{Code, HealthSubject, LuId, LusMap};
-use lusd_block::gate::{Barrier, LuEpoch};
+use lusd_block::gate::{LuEpoch, Quiesced};
 use lusd_block::lu::Unit;
 use lusd_block::service::BlockService;
 use lusd_ceph::MirrorWait;
@@ -226,13 +226,13 @@ fn check_mirror(snapshot: &str, wait: Result<Option<MirrorWait>, lusd_ceph::Erro
 
 /// Holds an LU's I/O until it is dropped, also while the commands in flight are still being drained.
 struct Hold<'a> {
-    barrier: Option<Barrier<'a>>,
+    quiesced: Option<Quiesced<'a>>,
     service: &'a BlockService,
 }
 
 impl Drop for Hold<'_> {
     fn drop(&mut self) {
-        self.barrier = None;
+        self.quiesced = None;
         self.service.connections.wake_all();
     }
 }
@@ -293,10 +293,10 @@ impl Steps {
         let bound =
             if job.is_group { service.stall_bound.saturating_sub(STALL_MARGIN) } else { UNHELD_TIMEOUT };
         let (deadline, snapshot) = (Instant::now() + bound, job.snapshot.clone());
-        let mut hold = job.is_group.then(|| Hold { barrier: None, service: &service });
+        let mut hold = job.is_group.then(|| Hold { quiesced: None, service: &service });
         if let Some(hold) = &mut hold {
-            hold.barrier = timeout_at(deadline, unit.gate.barrier()).await.ok().flatten();
-            if hold.barrier.is_none() {
+            hold.quiesced = timeout_at(deadline, unit.gate.quiesce()).await.ok().flatten();
+            if hold.quiesced.is_none() {
                 return job.finish(Err(format!("the commands in flight did not complete within {bound:?}")));
             }
         }

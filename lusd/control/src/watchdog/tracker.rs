@@ -113,8 +113,8 @@ pub(super) enum Isolation {
     RadosSilent,
     /// The OSDs have not responded for `PING_TIMEOUT`, but respond to another daemon.
     OsdsSilent,
-    /// The daemon has [withdrawn](crate::withdrawal).
-    Withdrawn,
+    /// The daemon is [self-isolated](crate::self_isolation).
+    SelfIsolated,
 }
 
 impl std::fmt::Display for Isolation {
@@ -125,7 +125,7 @@ impl std::fmt::Display for Isolation {
             Self::OsdsSilent => {
                 write!(f, "no answer from the OSDs for {seconds} s, which answer another daemon")
             }
-            Self::Withdrawn => f.write_str("no link to another daemon"),
+            Self::SelfIsolated => f.write_str("no link to another daemon"),
         }
     }
 }

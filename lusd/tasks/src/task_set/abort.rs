@@ -151,7 +151,11 @@ impl Tasks {
             return Some(Fault::LogicalUnitNotSupported);
         }
         if self.luns.is_protected(task.lun) && lusd_scsi::writes_medium(&task.cdb) {
-            return Some(if task.unit.is_withdrawn() { Fault::OutOfService } else { Fault::WriteProtected });
+            return Some(if task.unit.is_out_of_service() {
+                Fault::OutOfService
+            } else {
+                Fault::WriteProtected
+            });
         }
         // A copy's other LUs are known only where it runs.
         (task.is_copy() && self.luns.is_revoked_since(task.stamp.arrival.time)).then_some(Fault::CopyAborted)

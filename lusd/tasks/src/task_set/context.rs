@@ -43,7 +43,7 @@ impl<T> TaskContext<'_, T> {
         is_older(time, self.stall_bound(), self.now)
     }
 
-    /// Returns true if a change needs a verdict before it starts.
+    /// Returns true if a change needs a ruling before it starts.
     #[inline]
     pub(super) fn is_late(&self, stamp: &TaskStamp) -> bool {
         stamp.proof.is_late(self.now, self.stall_bound())

@@ -157,14 +157,14 @@ impl Tasks {
             self.check_link(&task.stamp, cx)?;
         }
         self.check_late_changes(task, cx)?;
-        let (tag, is_late) = (task.tag, writes && self.needs_verdict(&task.stamp, cx));
+        let (tag, is_late) = (task.tag, writes && self.needs_ruling(&task.stamp, cx));
         let judge = || {
             if writes && self.lacks_role(slot, cx) {
                 return Err(Wait::Role.into());
             }
             if is_late { self.judge(tag, slot, task.stamp.proof, cx.now, cx) } else { Ok(()) }
         };
-        // Only the verdict inside the gate is final. This one keeps a stale change from locking blocks and counting as a use.
+        // Only the ruling inside the gate is final. This one keeps a stale change from locking blocks and counting as a use.
         if is_late {
             judge()?;
         }

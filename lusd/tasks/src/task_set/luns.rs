@@ -175,7 +175,7 @@ impl LunTable {
         self.get(lun).filter(|slot| Arc::ptr_eq(&slot.unit, unit))
     }
 
-    /// Returns true if `lun` was read-only, or its LU read-only or withdrawn, when the table was loaded.
+    /// Returns true if `lun` was read-only, or its LU read-only or out of service, when the table was loaded.
     pub(super) fn is_protected(&self, lun: Lun) -> bool {
         self.protected.binary_search(&lun).is_ok()
     }
@@ -263,7 +263,7 @@ impl LunTable {
         let is_protected = |(lun, unit): &(&Lun, &Arc<Unit>)| {
             target.is_read_only(&it_nexus.initiator().name, **lun)
                 || unit.scsi.is_read_only()
-                || unit.is_withdrawn()
+                || unit.is_out_of_service()
         };
         let protected = wanted.iter().filter(is_protected).map(|(lun, _)| *lun).collect();
         self.note_access(wanted.keys().copied(), protected, self.slots.len() < before, now, via.is_some());

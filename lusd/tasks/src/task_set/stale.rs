@@ -1,5 +1,5 @@
 //! Applies the [rule against stale writes](lusd_block::stale) to a connection's commands. The LU's owner gives the
-//! verdict. The daemon that the host is connected to holds a change and pings the host.
+//! ruling. The daemon that the host is connected to holds a change and pings the host.
 //!
 //! The history does not count a session against itself, although a host may time a write out and send newer data on the
 //! same connection. So no command may overtake a late change of its connection on the same blocks.
@@ -7,7 +7,7 @@
 use std::time::Instant;
 
 use lusd_block::stale::limits::usable_age;
-use lusd_block::stale::{Change, Check, LU_STATE, Proof, UsedBy, Verdict, blocks_of, is_older};
+use lusd_block::stale::{Change, Check, LU_STATE, Proof, Ruling, UsedBy, blocks_of, is_older};
 use lusd_block::work::TaskStamp;
 use lusd_common::clock;
 use lusd_sam::{TaskTag, Transport};
@@ -30,7 +30,7 @@ impl Tasks {
         }
     }
 
-    /// Returns the facts for the verdict. The acknowledgements of a peer daemon say nothing about its host.
+    /// Returns the facts for the ruling. The acknowledgements of a peer daemon say nothing about its host.
     pub(super) fn change(&self, slot: &Slot, proof: Proof, cx: &TaskContext<'_, impl Transport>) -> Change {
         let answered = match &self.nexus.peer {
             Some(peer) => peer.host_answered.unwrap_or(proof.time),
@@ -50,17 +50,17 @@ impl Tasks {
         at: Instant,
         cx: &TaskContext<'_, impl Transport>,
     ) -> Result<(), Halt> {
-        match self.change(slot, proof, cx).watched_verdict(
+        match self.change(slot, proof, cx).watched_ruling(
             &slot.unit.uses,
             self.watches.of(tag),
             at,
             cx.stall_bound(),
         ) {
-            Verdict::Start => Ok(()),
+            Ruling::Start => Ok(()),
             _ if self.nexus.profile().abandons_whole_paths => Err(Wait::Host.into()),
-            Verdict::Ask => Err(Wait::Host.into()),
-            Verdict::Refuse => Err(Refusal::Late.into()),
-            Verdict::Moved => Err(Refusal::Moved.into()),
+            Ruling::Ask => Err(Wait::Host.into()),
+            Ruling::Refuse => Err(Refusal::Late.into()),
+            Ruling::Moved => Err(Refusal::Moved.into()),
         }
     }
 
@@ -89,7 +89,7 @@ impl Tasks {
 
     /// Returns true if a change must lock its blocks from the start: it is late, or its forwarder may soon give it up.
     #[inline]
-    pub(super) fn needs_verdict(&self, stamp: &TaskStamp, cx: &TaskContext<'_, impl Transport>) -> bool {
+    pub(super) fn needs_ruling(&self, stamp: &TaskStamp, cx: &TaskContext<'_, impl Transport>) -> bool {
         cx.is_late(stamp)
             || self.nexus.releases_on_silence() && is_older(cx.since, usable_age(cx.stall_bound()), cx.now)
     }
@@ -154,7 +154,7 @@ impl Tasks {
             return None;
         }
         self.renew_proof(&mut stamp, cx.now);
-        // The watch begins before the verdict, so that every use reaches one of them.
+        // The watch begins before the ruling, so that every use reaches one of them.
         let watch = self
             .watches
             .of(tag)

@@ -88,7 +88,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn new_clients_are_used_only_while_the_daemon_is_isolated_and_its_own_client_hangs() {
         assert_eq!(end_at(false, NEVER, 0).await, None);
-        assert_eq!(end_at(true, 0, 0).await, None, "a withdrawn daemon still reaches RADOS");
+        assert_eq!(end_at(true, 0, 0).await, None, "a self-isolated daemon still reaches RADOS");
         assert_eq!(end_at(true, 30, 60).await, None);
     }
 

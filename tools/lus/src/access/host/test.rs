@@ -1,18 +1,18 @@
 //! `lus host test`: watches a host on a scratch disk while that disk moves between the daemons, and a path fails.
 //!
 //! ```text
-//!   scratch (create, map) ─► script (prompts, moves, failover) ─► verdict ─► archive of `lus report` ─► scratch (remove)
+//!   scratch (create, map) ─► script (prompts, moves, failover) ─► grading ─► archive of `lus report` ─► scratch (remove)
 //!                               └─ traffic ◄─ each daemon's record of the disk's commands
 //! ```
 //!
 //! The disk is changed only through the code of `lus lu create|move|rm` and `lus lun map|unmap`.
 
 mod commands;
+mod grading;
 mod host_commands;
 mod scratch;
 mod script;
 mod traffic;
-mod verdict;
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -21,10 +21,10 @@ use clap::Args;
 use lus_map::{Iqn, LuName};
 use serde_json::json;
 
+use self::grading::{Grades, Item};
 use self::host_commands::System;
 use self::scratch::{Scratch, Subject};
 use self::script::Script;
-use self::verdict::{Item, Verdicts};
 use crate::cli::error::{Failure, Result};
 use crate::cli::options::Global;
 use crate::cli::output::{Reply, print_stderr};
@@ -160,8 +160,8 @@ impl TestArgs {
         let (evidence, is_released) = Script::new(session, &scratch.disk, self).run(&mut interrupts).await;
         let required: Vec<_> =
             self.require.iter().copied().chain(self.failover.then_some(Item::Failover)).collect();
-        let verdicts = Verdicts::of(&evidence, &required, seconds(self.max_pause));
-        let mut json = verdicts.json(&evidence);
+        let grades = Grades::of(&evidence, &required, seconds(self.max_pause));
+        let mut json = grades.json(&evidence);
         let note = match file.write(global, execute, report::TIMEOUT, Some(("host_test", &json))).await {
             Ok(archive) => {
                 json["report"] = archive.into_json()["file"].take();
@@ -179,12 +179,12 @@ impl TestArgs {
             None
         };
         json["disk_remains"] = json!(!is_released || left.is_some());
-        let reply = Reply::data(verdicts.plain(), json).note(note);
+        let reply = Reply::data(grades.plain(), json).note(note);
         let failure = match (evidence.ended_early, left) {
             (Some(early), Some(left)) => {
                 Some(Failure::new(early.errno, format!("{}; {}", early.message, left.message)))
             }
-            (early, left) => early.or(left).or_else(|| verdicts.failure()),
+            (early, left) => early.or(left).or_else(|| grades.failure()),
         };
         Ok(match failure {
             Some(failure) => reply.with_failure(failure),

@@ -25,7 +25,7 @@ const KEEP_WRITING: &str = "repeat the test with a load that writes without a br
 const REPEAT: &str = "see lus events, and repeat the test";
 const ADD_DAEMON: &str = "start a second daemon, and repeat the test";
 
-/// The items that get a verdict. Those that `--require` cannot name are always required.
+/// The items that get a grade. Those that `--require` cannot name are always required.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, ValueEnum)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Item {
@@ -76,14 +76,15 @@ enum Grade {
 /// A grade with its reason, and the remedy unless there is nothing to do.
 #[derive(Debug, Serialize)]
 struct Finding {
-    verdict: Grade,
+    #[serde(rename = "verdict")]
+    grade: Grade,
     detail: String,
     remedy: Option<&'static str>,
 }
 
 impl Grade {
     fn because(self, detail: impl Into<String>) -> Finding {
-        Finding { verdict: self, detail: detail.into(), remedy: None }
+        Finding { grade: self, detail: detail.into(), remedy: None }
     }
 
     fn with_remedy(self, detail: impl Into<String>, remedy: &'static str) -> Finding {
@@ -101,21 +102,21 @@ impl Grade {
 }
 
 #[derive(Debug, Serialize)]
-struct Verdict {
+struct GradedItem {
     item: Item,
     required: bool,
     #[serde(flatten)]
     finding: Finding,
 }
 
-/// The verdicts of all items.
+/// The grades of all items.
 #[derive(Debug)]
-pub(super) struct Verdicts {
-    items: Vec<Verdict>,
+pub(super) struct Grades {
+    items: Vec<GradedItem>,
     has_ended_early: bool,
 }
 
-impl Verdicts {
+impl Grades {
     pub(super) fn of(seen: &Evidence, required: &[Item], max_pause: Duration) -> Self {
         let findings = [
             (Item::Paths, paths(seen)),
@@ -129,24 +130,24 @@ impl Verdicts {
             (Item::Data, data(seen)),
             (Item::Failover, failover::judge(seen)),
         ];
-        let verdict = |(item, finding): (Item, Finding)| {
+        let graded = |(item, finding): (Item, Finding)| {
             let required = item.to_possible_value().is_none() || required.contains(&item);
-            Verdict { item, required, finding }
+            GradedItem { item, required, finding }
         };
-        Self { items: findings.map(verdict).into(), has_ended_early: seen.ended_early.is_some() }
+        Self { items: findings.map(graded).into(), has_ended_early: seen.ended_early.is_some() }
     }
 
     /// The error with which the command ends, unless the host has passed.
     pub(super) fn failure(&self) -> Option<Failure> {
-        let items = |is_wanted: fn(&Verdict) -> bool| {
+        let items = |is_wanted: fn(&GradedItem) -> bool| {
             let labels: Vec<_> =
                 self.items.iter().filter(|it| is_wanted(it)).map(|it| it.item.label()).collect();
             (!labels.is_empty()).then(|| labels.join(", "))
         };
-        if let Some(failed) = items(|it| it.finding.verdict == Grade::Fail) {
+        if let Some(failed) = items(|it| it.finding.grade == Grade::Fail) {
             return Some(Failure::new(Errno::EIO, format!("the host has failed the test: {failed}")));
         }
-        let unseen = items(|it| it.required && it.finding.verdict == Grade::NotSeen)?;
+        let unseen = items(|it| it.required && it.finding.grade == Grade::NotSeen)?;
         Some(Failure::new(Errno::ENODATA, format!("the test is incomplete; not seen: {unseen}")))
     }
 
@@ -161,14 +162,14 @@ impl Verdicts {
 
     pub(super) fn plain(&self) -> String {
         let mut text = String::new();
-        for Verdict { item, finding, .. } in &self.items {
-            let head = format!("{:<18}{:<10}", item.label(), finding.verdict.label());
+        for GradedItem { item, finding, .. } in &self.items {
+            let head = format!("{:<18}{:<10}", item.label(), finding.grade.label());
             text += &wrap(&head, &finding.detail, WIDTH);
             if let Some(remedy) = finding.remedy {
                 text += &wrap(&" ".repeat(head.len()), &format!("remedy: {remedy}"), WIDTH);
             }
         }
-        let unseen = self.items.iter().filter(|it| it.finding.verdict == Grade::NotSeen).count();
+        let unseen = self.items.iter().filter(|it| it.finding.grade == Grade::NotSeen).count();
         let unproven =
             if unseen > 0 { format!(" ({} not seen)", count(unseen, "item")) } else { String::new() };
         text + &format!("\nresult: {}{unproven}\n", self.result())
@@ -379,7 +380,7 @@ fn reservations(seen: &Evidence, is_required: bool) -> Finding {
     }
     let how = "only clusters need them: register a key and reserve the disk, as with mpathpersist";
     let mut finding = feature(seen, Purpose::Reservation, is_required, how);
-    if finding.verdict == Grade::NotSeen && seen.number(commands::is_reservation_query) > 0 {
+    if finding.grade == Grade::NotSeen && seen.number(commands::is_reservation_query) > 0 {
         finding.detail = "the host has only read the reservations".to_owned();
     }
     finding

@@ -43,21 +43,21 @@ fn good_host() -> Evidence {
     }
 }
 
-fn judge(seen: &Evidence) -> Verdicts {
-    let verdicts = Verdicts::of(seen, &[], Duration::from_secs(30));
-    for Verdict { finding, .. } in &verdicts.items {
+fn judge(seen: &Evidence) -> Grades {
+    let grades = Grades::of(seen, &[], Duration::from_secs(30));
+    for GradedItem { finding, .. } in &grades.items {
         assert_eq!(
             finding.remedy.is_some(),
-            matches!(finding.verdict, Grade::Fail | Grade::NotSeen),
+            matches!(finding.grade, Grade::Fail | Grade::NotSeen),
             "{finding:?}"
         );
     }
-    assert!(verdicts.plain().lines().all(|line| line.len() <= 80), "{}", verdicts.plain());
-    verdicts
+    assert!(grades.plain().lines().all(|line| line.len() <= 80), "{}", grades.plain());
+    grades
 }
 
 fn items(seen: &Evidence, grade: Grade) -> Vec<Item> {
-    judge(seen).items.iter().filter(|it| it.finding.verdict == grade).map(|it| it.item).collect()
+    judge(seen).items.iter().filter(|it| it.finding.grade == grade).map(|it| it.item).collect()
 }
 
 #[test]
@@ -68,7 +68,7 @@ fn unused_features_are_not_seen_and_fail_the_command_only_if_required() {
         [Item::Ats, Item::Unmap, Item::Xcopy, Item::Reservations, Item::Data, Item::Failover]
     );
     assert!(judge(&seen).plain().ends_with("result: pass (6 items not seen)\n"));
-    let failure = Verdicts::of(&seen, &[Item::Unmap], Duration::from_secs(30)).failure().unwrap();
+    let failure = Grades::of(&seen, &[Item::Unmap], Duration::from_secs(30)).failure().unwrap();
     assert_eq!(failure.to_string(), "Error ENODATA: the test is incomplete; not seen: UNMAP");
 }
 
@@ -152,7 +152,7 @@ fn required_offload_fails_only_if_every_command_was_declined() {
     let mut seen = good_host();
     for (command, result) in [(check(0x83, 0, [0xa, 0x08, 0x04]), "fail"), (kind(0x83, 0, 0), "pass")] {
         seen.commands.insert(command, 1);
-        assert_eq!(Verdicts::of(&seen, &[Item::Xcopy], Duration::from_secs(30)).result(), result);
+        assert_eq!(Grades::of(&seen, &[Item::Xcopy], Duration::from_secs(30)).result(), result);
     }
 }
 

@@ -1,7 +1,7 @@
 //! Takes a daemon out of service while it has no link to any other daemon, although all of them respond through RADOS.
 //!
 //! Such a daemon cannot forward commands, and its own LUs are lost to every other path. It hands over its LUs and
-//! floating portals, and the watchdog resets its sessions. Nobody is fenced. [`daemon::withdraw`] decides whether that
+//! floating portals, and the watchdog resets its sessions. Nobody is fenced. [`daemon::self_isolate`] decides whether that
 //! helps, and lets one daemon remain.
 
 use std::sync::Arc;
@@ -36,8 +36,8 @@ const STABLE_AFTER: Duration = Duration::from_secs(5);
 /// A probe that takes longer than this shows that RADOS or this daemon has stalled.
 const PROBE_DURATION_MAX: Duration = Duration::from_secs(1);
 
-/// The task that withdraws the daemon, and lets it rejoin.
-pub struct Withdrawal {
+/// The task that isolates the daemon, and lets it rejoin.
+pub struct SelfIsolation {
     /// This daemon instance.
     pub me: InstanceKey,
     /// Storage of the LUS map.
@@ -54,7 +54,7 @@ pub struct Withdrawal {
     pub condition: Arc<Condition>,
 }
 
-impl Withdrawal {
+impl SelfIsolation {
     /// Runs until the future is dropped.
     pub async fn run(self) {
         let (health_checks, subject) =
@@ -66,7 +66,7 @@ impl Withdrawal {
                 sleep(CHECK_INTERVAL).await;
                 continue;
             };
-            if !self.withdraw(lost_hosts).await {
+            if !self.self_isolate(lost_hosts).await {
                 sleep(RETRY_INTERVAL).await;
                 continue;
             }
@@ -74,9 +74,9 @@ impl Withdrawal {
                 "the daemon reaches no other daemon, so it has handed its disks over and refuses logins";
             error!("{text}");
             health_checks.raise(Code::DaemonCutOff, subject.clone(), text);
-            self.condition.is_withdrawn.store(true, Relaxed);
+            self.condition.is_self_isolated.store(true, Relaxed);
             self.rejoin().await;
-            self.condition.is_withdrawn.store(false, Relaxed);
+            self.condition.is_self_isolated.store(false, Relaxed);
             health_checks.clear(Code::DaemonCutOff, &subject);
         }
     }
@@ -134,9 +134,13 @@ impl Withdrawal {
     }
 
     /// Returns false if the daemon keeps its paths.
-    async fn withdraw(&self, lost_hosts: bool) -> bool {
+    async fn self_isolate(&self, lost_hosts: bool) -> bool {
         loop {
-            match self.store.update(|map, origin| daemon::withdraw(map, origin, &self.me, lost_hosts)).await {
+            match self
+                .store
+                .update(|map, origin| daemon::self_isolate(map, origin, &self.me, lost_hosts))
+                .await
+            {
                 Ok(updated) if updated.changed() => info!("{}", updated.message),
                 Ok(updated) => return updated.map.daemon(&self.me.id).is_some_and(|me| me.leaving),
                 // The update may have taken effect, so repeat it until the outcome is known.
@@ -148,7 +152,7 @@ impl Withdrawal {
         }
     }
 
-    /// Waits until a link is stable or the other daemons cannot do without this one, and then ends the withdrawal.
+    /// Waits until a link is stable or the other daemons cannot do without this one, and then ends the self-isolation.
     async fn rejoin(&self) {
         let mut last_partitioned = Instant::now();
         loop {

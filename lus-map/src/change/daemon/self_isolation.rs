@@ -1,13 +1,13 @@
 //! Changes by a daemon that has lost, or regained, its links to all other daemons.
 //!
-//! A withdrawn daemon is marked as `leaving`, so leaders of all versions give it neither LUs nor floating portals.
+//! A self-isolated daemon is marked as `leaving`, so leaders of all versions give it neither LUs nor floating portals.
 
 use super::current_up;
 use super::standing::hand_over;
 use crate::change::{Change, Draft, Refusal};
 use crate::increment::Origin;
 use crate::map::LusMap;
-use crate::map::events::STORED_WITHDRAWAL_SUFFIX;
+use crate::map::events::STORED_SELF_ISOLATION_SUFFIX;
 use crate::model::DaemonInstance;
 use crate::model::flag::Flag;
 use crate::model::key::InstanceKey;
@@ -33,7 +33,7 @@ pub fn is_dispensable(map: &LusMap, me: &InstanceKey) -> bool {
 ///
 /// # Errors
 /// [`Refusal::Superseded`], [`Refusal::NotUp`].
-pub fn withdraw(
+pub fn self_isolate(
     map: &LusMap,
     origin: &Origin,
     me: &InstanceKey,
@@ -45,10 +45,10 @@ pub fn withdraw(
     if !helps || map.is_set(Flag::NoFailover) || !is_dispensable(map, me) {
         return Ok(Change::Already { message: format!("lus.{} keeps its paths", me.id) });
     }
-    hand_over(map, origin, (&me.id, me.up_from), format!("lus.{} {STORED_WITHDRAWAL_SUFFIX}", me.id))
+    hand_over(map, origin, (&me.id, me.up_from), format!("lus.{} {STORED_SELF_ISOLATION_SUFFIX}", me.id))
 }
 
-/// Ends the withdrawal of `me`. The rebalancer then returns its LUs and floating portals.
+/// Ends the self-isolation of `me`. The rebalancer then returns its LUs and floating portals.
 ///
 /// # Errors
 /// [`Refusal::Superseded`], [`Refusal::NotUp`].
@@ -65,32 +65,32 @@ mod tests {
     use crate::change::flags;
     use crate::testing::{START, led_by, map_of, origin, start, then, with_units};
 
-    fn withdraws(map: &LusMap, id: &str, lost_hosts: bool) -> bool {
-        let change = withdraw(map, &origin(map.epoch(), START), &start(map, id), lost_hosts);
+    fn self_isolates(map: &LusMap, id: &str, lost_hosts: bool) -> bool {
+        let change = self_isolate(map, &origin(map.epoch(), START), &start(map, id), lost_hosts);
         matches!(change, Ok(Change::Make { .. }))
     }
 
-    fn after_withdrawal(map: &LusMap, id: &str) -> LusMap {
-        then(map, 0, |map, origin| withdraw(map, origin, &start(map, id), true))
+    fn after_self_isolation(map: &LusMap, id: &str) -> LusMap {
+        then(map, 0, |map, origin| self_isolate(map, origin, &start(map, id), true))
     }
 
     #[test]
-    fn only_a_minority_withdraws_while_it_has_hosts_and_the_last_daemon_never_does() {
+    fn only_a_minority_self_isolates_while_it_has_hosts_and_the_last_daemon_never_does() {
         let map = with_units(&led_by(&map_of(&["a", "b", "c"]), "a"), 9);
-        assert!(withdraws(&map, "a", false));
-        let map = after_withdrawal(&map, "a");
-        assert!(!withdraws(&map, "b", false));
-        let map = after_withdrawal(&map, "b");
+        assert!(self_isolates(&map, "a", false));
+        let map = after_self_isolation(&map, "a");
+        assert!(!self_isolates(&map, "b", false));
+        let map = after_self_isolation(&map, "b");
         assert!(map.placements().all(|placement| placement.owner.as_str() == "c"));
-        assert!(!withdraws(&map, "c", true));
+        assert!(!self_isolates(&map, "c", true));
         let map = then(&map, 0, |map, origin| rejoin(map, origin, &start(map, "a")));
-        assert!(withdraws(&map, "c", true));
+        assert!(self_isolates(&map, "c", true));
     }
 
     #[test]
-    fn no_daemon_withdraws_under_nofailover() {
+    fn no_daemon_self_isolates_under_nofailover() {
         let map = led_by(&map_of(&["a", "b", "c"]), "a");
         let map = then(&map, 0, |map, origin| flags::set(map, origin, Flag::NoFailover));
-        assert!(!withdraws(&map, "a", true));
+        assert!(!self_isolates(&map, "a", true));
     }
 }
