@@ -110,7 +110,7 @@ fn lost_connection_aborts_only_its_own_tasks() {
     let (gateway, unit) = start();
     let mut a = leading(&gateway);
     let mut b = join(&gateway, &a, 1).unwrap();
-    let barrier = gateway.runtime.block_on(unit.gate.barrier()).unwrap();
+    let barrier = gateway.runtime.block_on(unit.gate.quiesce()).unwrap();
     let stays = a.submit(&Command::write(0, &pattern(1, 4096)).all_immediate());
     a.assert_quiet();
     b.cmd_sn = a.cmd_sn;
@@ -235,7 +235,7 @@ fn abort_task_set_and_lu_reset_abort_tasks_on_the_sessions_other_connections() {
         let (gateway, unit) = start();
         let mut a = leading(&gateway);
         let mut b = join(&gateway, &a, 1).unwrap();
-        let barrier = gateway.runtime.block_on(unit.gate.barrier()).unwrap();
+        let barrier = gateway.runtime.block_on(unit.gate.quiesce()).unwrap();
         b.submit(&Command::write(8, &pattern(2, 4096)).all_immediate());
         b.assert_quiet();
         b.answers_r2t = false;
@@ -442,7 +442,7 @@ fn tmf_waits_for_commands_with_a_lower_cmd_sn() {
     let (gateway, unit) = start();
     let mut a = leading(&gateway);
     let mut b = join(&gateway, &a, 1).unwrap();
-    let barrier = gateway.runtime.block_on(unit.gate.barrier()).unwrap();
+    let barrier = gateway.runtime.block_on(unit.gate.quiesce()).unwrap();
     b.cmd_sn = a.cmd_sn;
     a.cmd_sn += 1;
     let function = a.submit_tmf(tmf::ABORT_TASK_SET, 0, u32::MAX);

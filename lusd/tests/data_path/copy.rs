@@ -63,7 +63,7 @@ fn copy_with_pause(
     gateway.publish_luns(&[(0, first), (1, second)]);
     let mut host = gateway.session();
     host.run(&Command::write(0, &pattern(1, 4096))).good();
-    let barrier = gateway.runtime.block_on(second.gate.barrier()).unwrap();
+    let barrier = gateway.runtime.block_on(second.gate.quiesce()).unwrap();
     let tag = host.submit(&copy(&[first, second], &[(8, 0, 0)]));
     host.assert_stays_quiet();
     meanwhile(&mut host);
@@ -153,7 +153,7 @@ fn copy_waiting_for_a_paused_destination_is_cancelled_by_abort_lu_reset_or_disco
     let between = copy(&[&first, &second], &[(8, 0, 0)]);
 
     // Pause I/O on the destination so that the copy waits. ABORT TASK must abort the copy during that pause.
-    let barrier = gateway.runtime.block_on(second.gate.barrier()).unwrap();
+    let barrier = gateway.runtime.block_on(second.gate.quiesce()).unwrap();
     let tag = host.submit(&between);
     host.assert_stays_quiet();
     assert_eq!(status(&mut host).0, 0, "in progress");
@@ -178,7 +178,7 @@ fn copy_waiting_for_a_paused_destination_is_cancelled_by_abort_lu_reset_or_disco
 
     // Without an abort, the copy completes when the barrier is released.
     let mut host = gateway.session();
-    let barrier = gateway.runtime.block_on(second.gate.barrier()).unwrap();
+    let barrier = gateway.runtime.block_on(second.gate.quiesce()).unwrap();
     let tag = host.submit(&between);
     host.assert_stays_quiet();
     drop(barrier);

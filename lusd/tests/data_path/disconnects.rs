@@ -143,7 +143,7 @@ fn tmf_does_not_abort_commands_with_a_later_cmd_sn() {
     let (gateway, Hanging { unit, .. }) = start();
     let mut a = leading(&gateway);
     let mut b = join(&gateway, &a, 1).unwrap();
-    let barrier = gateway.runtime.block_on(unit.gate.barrier()).unwrap();
+    let barrier = gateway.runtime.block_on(unit.gate.quiesce()).unwrap();
     b.cmd_sn = a.cmd_sn;
     let before = b.submit(&Command::write(0, &pattern(1, 4096)).all_immediate());
     a.cmd_sn = b.cmd_sn;
@@ -189,7 +189,7 @@ fn abort_task_aborts_a_write_sent_on_another_connection_of_the_session() {
     let (gateway, Hanging { unit, .. }) = start();
     let mut a = leading(&gateway);
     let mut b = join(&gateway, &a, 1).unwrap();
-    let barrier = gateway.runtime.block_on(unit.gate.barrier()).unwrap();
+    let barrier = gateway.runtime.block_on(unit.gate.quiesce()).unwrap();
     b.cmd_sn = a.cmd_sn;
     let cmd_sn = b.cmd_sn;
     let task = b.submit(&Command::write(0, &pattern(1, 4096)).all_immediate());

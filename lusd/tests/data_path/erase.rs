@@ -150,7 +150,7 @@ fn if_exit_failure_mode_and_a_sanitize_are_both_queued_only_the_one_sent_first_s
         let (gateway, unit) = Gateway::with_ram(limits(), 2);
         let mut host = gateway.session();
         unit.scsi.set_operation(Operation::SanitizeFailed { may_exit: true });
-        let barrier = gateway.runtime.block_on(unit.gate.barrier()).unwrap();
+        let barrier = gateway.runtime.block_on(unit.gate.quiesce()).unwrap();
         let (exit, erase) = (Command::new(&[0x48, 0x1f]), overwrite(0, 1, &[0x55]));
         let order = if exit_first { [exit, erase] } else { [erase, exit] };
         let tags = order.map(|command| host.submit(&command));

@@ -545,7 +545,7 @@ fn forwarded_read_interrupted_by_a_failover_gets_a_unit_attention_and_its_retry_
     let cluster = Cluster::start(&limits());
     let mut host = cluster.gateways[1].session();
     let (barrier, read) = fail_over_after(&cluster, || {
-        let barrier = cluster.gateways[0].runtime.block_on(cluster.units[0].gate.barrier());
+        let barrier = cluster.gateways[0].runtime.block_on(cluster.units[0].gate.quiesce());
         let read = host.submit(&Command::read(0, 8));
         host.assert_stays_quiet();
         (barrier, read)
@@ -617,7 +617,7 @@ fn forwarding_delay_counts_towards_a_writes_stall_bound() {
     let cluster = Cluster::start(&Limits { stall_bound: Duration::from_secs(3), ..limits() });
     let mut host = cluster.gateways[1].session();
     host.run(&write(0, 1)).good();
-    let barrier = cluster.gateways[0].runtime.block_on(cluster.units[0].gate.barrier()).unwrap();
+    let barrier = cluster.gateways[0].runtime.block_on(cluster.units[0].gate.quiesce()).unwrap();
     cluster.network.late_ms.store(2950, SeqCst);
     let begun = clock::now();
     // The write soon is late, and dates from before the takeover.

@@ -10,7 +10,7 @@ use crate::initiator::{Command, Disconnect, pattern};
 fn barrier_blocks_io_until_it_is_released() {
     let (gateway, unit) = Gateway::with_ram(limits(), 2);
     let (mut host, mut other) = (gateway.session(), gateway.session_of(OTHER_HOST, ""));
-    let barrier = gateway.runtime.block_on(unit.gate.barrier()).unwrap();
+    let barrier = gateway.runtime.block_on(unit.gate.quiesce()).unwrap();
     let data = pattern(1, 4096);
     let write = host.submit(&Command::write(0, &data).immediate(512));
     let read = host.submit(&Command::read(8, 1));
@@ -33,7 +33,7 @@ fn barrier_blocks_io_until_it_is_released() {
 fn read_blocked_by_a_barrier_completes_after_the_barrier_ends_without_an_explicit_wakeup() {
     let (gateway, unit) = Gateway::with_ram(limits(), 1);
     let mut host = gateway.session();
-    let barrier = gateway.runtime.block_on(unit.gate.barrier()).unwrap();
+    let barrier = gateway.runtime.block_on(unit.gate.quiesce()).unwrap();
     let read = host.submit(&Command::read(8, 1));
     host.assert_quiet();
     drop(barrier);
@@ -47,7 +47,7 @@ fn barrier_waits_for_operations_in_flight() {
     // The permit simulates an operation in flight in librbd.
     let permit = unit.gate.enter(1).unwrap();
     let other = unit.clone();
-    let taken = gateway.runtime.spawn(async move { other.gate.barrier().await.is_some() });
+    let taken = gateway.runtime.spawn(async move { other.gate.quiesce().await.is_some() });
     crate::gateway::until("the barrier blocks new operations", || {
         let entered = unit.gate.enter(0);
         entered.map(|permit| unit.gate.leave(permit)).is_err()
@@ -73,7 +73,7 @@ fn io_gets_alua_transitioning_from_when_the_daemon_releases_the_lu_until_it_serv
 
     // Block a write with a barrier while the daemon stops serving the LU. The write never reaches the back end, so the
     // host gets NOT READY.
-    let barrier = gateway.runtime.block_on(unit.gate.barrier()).unwrap();
+    let barrier = gateway.runtime.block_on(unit.gate.quiesce()).unwrap();
     let parked = host.submit(&Command::write(16, &data).all_immediate());
     host.assert_quiet();
     let backend =
@@ -112,7 +112,7 @@ fn on_handover_one_waiting_command_per_session_gets_a_unit_attention_and_the_res
     let (mut host, mut other) = (gateway.session(), gateway.session_of(OTHER_HOST, ""));
     let data = pattern(1, 4096);
 
-    let barrier = gateway.runtime.block_on(unit.gate.barrier()).unwrap();
+    let barrier = gateway.runtime.block_on(unit.gate.quiesce()).unwrap();
     let waiting: Vec<_> =
         (0..4).map(|i| host.submit(&Command::write(i * 8, &data).all_immediate())).collect();
     let theirs = other.submit(&Command::read(0, 8));

@@ -160,7 +160,7 @@ fn target_ignores_commands_whose_cmd_sn_is_above_max_cmd_sn() {
     let (gateway, unit) = Gateway::with_ram(limits_with(|iscsi| iscsi.command_window = 8), 1);
     let mut host = gateway.session();
     let mut other = gateway.session_of(OTHER_HOST, "");
-    let barrier = gateway.runtime.block_on(unit.gate.barrier()).unwrap();
+    let barrier = gateway.runtime.block_on(unit.gate.quiesce()).unwrap();
     let start = host.cmd_sn;
     let mut bytes = Vec::new();
     for i in 0..10_000_u32 {

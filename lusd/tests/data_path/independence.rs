@@ -132,7 +132,7 @@ fn reset_from_a_read_only_host_aborts_its_own_commands() {
         let cluster = Cluster::start(&real_limits());
         publish(&cluster, |view| view.read_only = [(String::new(), [lun(0)].into())].into());
         let mut reader = cluster.gateways[at].session();
-        let barrier = cluster.gateways[0].runtime.block_on(cluster.units[0].gate.barrier());
+        let barrier = cluster.gateways[0].runtime.block_on(cluster.units[0].gate.quiesce());
         reader.submit(&Command::read(0, 8));
         reader.assert_stays_quiet();
         assert_eq!(reader.tmf(function, 0), 0);

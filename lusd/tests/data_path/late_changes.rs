@@ -72,7 +72,7 @@ fn commands_do_not_get_busy_if_host_idle_time_and_gate_wait_are_each_below_the_s
     let (gateway, unit) = Gateway::with_ram(limits_with_pings(NOP_TIMEOUT), 1);
     pass(MOMENT);
     let mut host = gateway.session();
-    let barrier = gateway.runtime.block_on(unit.gate.barrier()).unwrap();
+    let barrier = gateway.runtime.block_on(unit.gate.quiesce()).unwrap();
     pass(Duration::from_millis(2800));
     let tags = [host.submit(&writes(1)[2]), host.submit(&Command::read(8, 8))];
     host.assert_quiet();

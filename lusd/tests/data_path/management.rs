@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use lusd_block::gate::Barrier;
+use lusd_block::gate::Quiesced;
 use lusd_block::lu::Unit;
 
 use crate::clock;
@@ -20,11 +20,11 @@ const SUCCEEDED: u8 = 7;
 pub(crate) const REJECTED: u8 = 255;
 const RFC_7144: &str = "iSCSIProtocolLevel=2\0";
 
-fn hold<'a>(gateway: &Gateway, unit: &'a Arc<Unit>) -> Barrier<'a> {
-    gateway.runtime.block_on(unit.gate.barrier()).expect("served")
+fn hold<'a>(gateway: &Gateway, unit: &'a Arc<Unit>) -> Quiesced<'a> {
+    gateway.runtime.block_on(unit.gate.quiesce()).expect("served")
 }
 
-fn release(gateway: &Gateway, barrier: Barrier<'_>) {
+fn release(gateway: &Gateway, barrier: Quiesced<'_>) {
     drop(barrier);
     gateway.service.tasks.sessions.wake_all();
 }

@@ -43,7 +43,7 @@ fn ordered_task_waits_for_older_tasks_and_blocks_newer_ones() {
 fn ordered_tasks_complete_in_submission_order() {
     let (gateway, unit) = Gateway::with_ram(limits(), 1);
     let mut host = gateway.session();
-    let barrier = gateway.runtime.block_on(unit.gate.barrier()).unwrap();
+    let barrier = gateway.runtime.block_on(unit.gate.quiesce()).unwrap();
     let writes: Vec<_> = (0..10)
         .map(|i| host.submit(&Command::write(0, &pattern(i, 4096)).all_immediate().ordered()))
         .collect();

@@ -19,7 +19,7 @@ fn login_with_the_same_isid_resets_the_old_session_and_discards_its_waiting_writ
     // Give the old session two pending writes: one waits for its Data-Out, the other for the LU's paused I/O to resume.
     old.answers_r2t = false;
     old.submit(&Command::write(0, &pattern(1, 4096)));
-    let barrier = gateway.runtime.block_on(unit.gate.barrier()).unwrap();
+    let barrier = gateway.runtime.block_on(unit.gate.quiesce()).unwrap();
     old.submit(&Command::write(8, &pattern(2, 4096)).all_immediate());
     old.assert_quiet();
     assert_eq!(gateway.service.tasks.memory.used(), 8192);
@@ -90,7 +90,7 @@ fn logout_discards_the_sessions_waiting_commands_and_frees_their_buffers() {
     host.submit(&Command::write(0, &pattern(1, 4096)));
     host.ping();
     assert_eq!(host.r2ts.len(), 1);
-    let barrier = gateway.runtime.block_on(unit.gate.barrier()).unwrap();
+    let barrier = gateway.runtime.block_on(unit.gate.quiesce()).unwrap();
     host.submit(&Command::write(8, &pattern(2, 4096)).all_immediate());
     host.submit(&Command::read(8, 8));
     host.assert_quiet();
@@ -120,7 +120,7 @@ fn shutdown_flushes_pending_responses_before_closing() {
     assert!(begun.data == pattern(0, 1 << 20));
     host.ping();
     // Pause the LU's I/O and submit a write. The shutdown must close the session without answering that write.
-    let barrier = gateway.runtime.block_on(unit.gate.barrier()).unwrap();
+    let barrier = gateway.runtime.block_on(unit.gate.quiesce()).unwrap();
     host.submit(&Command::write(0, &pattern(99, 512)).all_immediate());
     host.ping();
     gateway.service.tasks.sessions.close_all();
@@ -141,7 +141,7 @@ fn daemon_cut_off_from_rados_resets_sessions_and_refuses_logins() {
     let mut discovery = gateway.connect();
     discovery.login(HOST, "", "").unwrap();
     host.run(&Command::write(0, &pattern(1, 4096))).good();
-    let barrier = gateway.runtime.block_on(unit.gate.barrier()).unwrap();
+    let barrier = gateway.runtime.block_on(unit.gate.quiesce()).unwrap();
     host.submit(&Command::write(0, &pattern(2, 4096)).all_immediate());
     host.assert_quiet();
     gateway.service.block.set_isolated(true);

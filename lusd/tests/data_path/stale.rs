@@ -52,7 +52,7 @@ fn default_options_are_the_limits_whose_relations_are_asserted() {
 fn commands_blocked_at_the_gate_past_the_longest_wait_get_busy() {
     let (gateway, unit) = Gateway::with_ram(bounded(), 1);
     let mut host = gateway.session();
-    let barrier = gateway.runtime.block_on(unit.gate.barrier()).unwrap();
+    let barrier = gateway.runtime.block_on(unit.gate.quiesce()).unwrap();
     let begun = clock::now();
     let write = host.submit(&Command::write(0, &pattern(1, 4096)).all_immediate());
     let same = host.submit(&Command::write_same(8, 8, &pattern(2, 512)));
@@ -129,7 +129,7 @@ fn write_data_sent_after_the_stall_bound_is_accepted_if_the_host_kept_answering_
     let write = host.submit(&Command::write(0, &pattern(2, 4096)));
     host.ping();
     let r2t = host.r2ts.pop().expect("an R2T");
-    let barrier = gateway.runtime.block_on(unit.gate.barrier()).unwrap();
+    let barrier = gateway.runtime.block_on(unit.gate.quiesce()).unwrap();
     let asked = clock::now();
     host.answer_r2t(&r2t);
     assert_busy(&mut host, write);

@@ -83,7 +83,7 @@ fn slow_command_history_records_the_wait_in_each_stage() {
     host.answer(tag).good();
     assert_waited_in(&gateway, 8, |waits| waits.socket);
 
-    let barrier = gateway.runtime.block_on(hanging.unit.gate.barrier()).unwrap();
+    let barrier = gateway.runtime.block_on(hanging.unit.gate.quiesce()).unwrap();
     let tag = host.submit(&Command::read(16, 8));
     // The reply to the ping proves that the target has received the read.
     host.ping();

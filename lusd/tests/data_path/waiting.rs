@@ -47,7 +47,7 @@ fn stay(host: &mut Initiator, seconds: u32) {
 #[test]
 fn commands_that_wait_at_the_gate_follow_their_disk_to_its_next_owner() {
     on_both_paths(|cluster, mut host| {
-        let barrier = cluster.gateways[0].runtime.block_on(cluster.units[0].gate.barrier());
+        let barrier = cluster.gateways[0].runtime.block_on(cluster.units[0].gate.quiesce());
         let tags: Vec<_> = (0..64).map(|block| host.submit(&write(block))).collect();
         host.assert_stays_quiet();
         cluster.hand_over(0, 2);
@@ -65,7 +65,7 @@ fn commands_that_wait_at_the_gate_follow_their_disk_to_its_next_owner() {
 #[test]
 fn write_that_became_late_before_a_move_gets_a_unit_attention() {
     on_both_paths(|cluster, mut host| {
-        let barrier = cluster.gateways[0].runtime.block_on(cluster.units[0].gate.barrier());
+        let barrier = cluster.gateways[0].runtime.block_on(cluster.units[0].gate.quiesce());
         let tags = [0, 1, 2].map(|block| host.submit(&write(block)));
         stay(&mut host, 5);
         cluster.hand_over(0, 2);
@@ -80,7 +80,7 @@ fn write_that_became_late_before_a_move_gets_a_unit_attention() {
 #[test]
 fn commands_wait_at_the_gate_until_shortly_before_the_hosts_timeout() {
     on_both_paths(|cluster, mut host| {
-        let barrier = cluster.gateways[0].runtime.block_on(cluster.units[0].gate.barrier());
+        let barrier = cluster.gateways[0].runtime.block_on(cluster.units[0].gate.quiesce());
         let first = host.submit(&write(0));
         stay(&mut host, 4);
         let later = [write(1), Command::read(2, 1), compare_and_write(3, &[0; 512], &[1; 512])];

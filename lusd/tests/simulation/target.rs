@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
-use lusd_block::gate::{EnterError, LuEpoch, Permit, Verdict};
+use lusd_block::gate::{Disposition, EnterError, LuEpoch, Permit};
 use lusd_block::lu::Unit;
 use lusd_block::service::Connections;
 use lusd_block::shard::Pinger;
@@ -208,12 +208,12 @@ impl InFlight {
         }
     }
 
-    /// Leaves the gate. The verdict says whether the command may be answered.
-    fn leave(mut self) -> Verdict {
+    /// Leaves the gate. The disposition says whether the command may be answered.
+    fn leave(mut self) -> Disposition {
         match self.permit.take() {
             Some(permit) => self.unit.gate.leave(permit),
-            None if self.unit.gate.is_revoked(self.epoch) => Verdict::Revoked,
-            None => Verdict::Answer,
+            None if self.unit.gate.is_revoked(self.epoch) => Disposition::Revoked,
+            None => Disposition::Answer,
         }
     }
 }
@@ -474,7 +474,7 @@ impl Daemon {
         } else {
             unit.lost(epoch, false);
         }
-        let (Ok(answer), Verdict::Answer) = (outcome, admitted.leave()) else { return session.end() };
+        let (Ok(answer), Disposition::Answer) = (outcome, admitted.leave()) else { return session.end() };
         if session.check_alive() && !self.service.block.is_isolated() {
             let start = self.me.to_string();
             self.oracle.check_ownership(&self.rados.state(), lu, epoch.0, &start, &image.client.addr);

@@ -389,7 +389,7 @@ fn barrier_after_a_failover_ends_the_write_that_a_copy_has_left_at_another_daemo
         let mut host = cluster.gateways[0].session();
         host.run(&write(0, 1)).good();
         host.run(&pr_out(REGISTER, 0, 0, 1)).good();
-        let held = cluster.gateways[1].runtime.block_on(destination.gate.barrier()).unwrap();
+        let held = cluster.gateways[1].runtime.block_on(destination.gate.quiesce()).unwrap();
         host.submit(&copy(&[&cluster.units[0], &destination], &[(8, 0, 8)]));
         host.assert_stays_quiet();
         clock::pass(5 * clock::STEP);

@@ -80,7 +80,7 @@ fn hold(cluster: &Cluster, host: &mut Initiator, held: Held, meanwhile: impl FnO
             tags
         }
         Held::AtTheGate => {
-            let barrier = owner.runtime.block_on(cluster.units[0].gate.barrier()).unwrap();
+            let barrier = owner.runtime.block_on(cluster.units[0].gate.quiesce()).unwrap();
             let tags = submit(host, 4096);
             // This command follows the writes, so its response proves that the owner has them.
             host.run(&Command::test_unit_ready()).good();

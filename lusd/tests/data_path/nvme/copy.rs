@@ -156,7 +156,7 @@ fn interrupt(daemon: usize, meanwhile: impl FnOnce(&Fabric, &mut Host, u16)) -> 
     store(&mut host, SOURCE, 0, &pattern(1, 4096));
     host.good(register(0, 0, 0xa));
     let (gateway, source) = (&fabric.cluster.gateways[SOURCE_OWNER], &fabric.namespaces[2].1[SOURCE_OWNER]);
-    let pause = gateway.runtime.block_on(source.gate.barrier());
+    let pause = gateway.runtime.block_on(source.gate.quiesce());
     let id = host.submit(Request::copy(1, 0, &[(SOURCE, 0, 8)]));
     host.serve_for(5 * clock::STEP);
     meanwhile(&fabric, &mut host, id);

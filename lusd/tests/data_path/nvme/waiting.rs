@@ -53,7 +53,7 @@ fn full_queue_waits_at_the_owners_gate_although_another_namespace_is_idle() {
     let mut host = fabric.host(OWNER);
     host.good(write(0, &[1; 512]));
     let cluster = &fabric.cluster;
-    let barrier = cluster.gateways[OWNER].runtime.block_on(cluster.units[OWNER].gate.barrier());
+    let barrier = cluster.gateways[OWNER].runtime.block_on(cluster.units[OWNER].gate.quiesce());
     let ids: Vec<_> = (0..127).map(|lba| host.submit(write(lba, &[2; 512]))).collect();
     clock::coarsely(|| host.serve_for(Duration::from_secs(13)));
     drop(barrier);

@@ -313,7 +313,7 @@ impl Cluster {
     pub(super) async fn snapshot(&self, disk: usize, hold_ms: u64) {
         let _placement = self.placement.lock().await;
         let unit = &self.daemons[self.owners.get()[disk]].units[disk];
-        if let Ok(Some(_held)) = timeout(STALL_BOUND, unit.gate.barrier()).await {
+        if let Ok(Some(_held)) = timeout(STALL_BOUND, unit.gate.quiesce()).await {
             self.sim.note(|| format!("snapshot of disk {disk}"));
             unit.uses.record_snapshot(clock::now());
             lock(&self.disks[disk]).snapshots.push(self.sim.now());

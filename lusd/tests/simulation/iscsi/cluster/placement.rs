@@ -144,7 +144,7 @@ impl Cluster {
         self.sim.note(|| format!("daemon {from} holds disk {lu} for a move"));
         let unit = &self.daemons[from].units[lu];
         self.pause_reservations(lu).await;
-        if let Ok(Some(_held)) = timeout(MOVE_HOLD_TIMEOUT, unit.gate.barrier()).await {
+        if let Ok(Some(_held)) = timeout(MOVE_HOLD_TIMEOUT, unit.gate.quiesce()).await {
             self.record_release(unit).await;
             drop(unit.retire_backend());
             sleep(hold).await;
@@ -202,7 +202,7 @@ impl Cluster {
         let unit = &owner.units[lu];
         self.sim.note(|| format!("snapshot of disk {lu}, in a group: {is_group}"));
         let contents = async {
-            let _held = if is_group { Some(unit.gate.barrier().await?) } else { None };
+            let _held = if is_group { Some(unit.gate.quiesce().await?) } else { None };
             unit.uses.record_snapshot(Instant::now().into_std());
             let begun = self.sim.now();
             while lock(disk).preparations.values().any(|prepared| *prepared <= begun) {
