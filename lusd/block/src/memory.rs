@@ -40,7 +40,7 @@ pub const RESERVE_BYTES: usize = 2 * lusd_scsi::MAX_TRANSFER_BYTES as usize;
 /// For allocations that can wait (read buffers and R2T data), the LUs of one Ceph pool may use at most this multiple of
 /// the buffer memory that remains free. A single pool thus gets three quarters of the daemon's budget.
 const DEFERRABLE_RATIO: usize = 3;
-/// The same limit, in eighths of the memory that other pools leave.
+/// A Ceph pool's limit for allocations that can wait, in eighths of the buffer memory that other pools leave.
 const DEFERRABLE_EIGHTHS: usize = 8 * DEFERRABLE_RATIO / (DEFERRABLE_RATIO + 1);
 /// For allocations that cannot wait (immediate and unsolicited data), the LUs of one Ceph pool may use at most this
 /// multiple of the buffer memory that remains free. A single pool thus gets seven eighths of the daemon's budget.

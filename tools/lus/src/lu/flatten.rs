@@ -151,8 +151,9 @@ async fn copy_from_parent(
     loop {
         disk.with(OpenMode::ReadOnly, async |image| {
             let has_unfinished = has_interrupted_copyups(image, disk, data_pool).await?;
-            // They may belong to a flatten that has no record, such as one of `rbd`. Reopening fences this client. A
-            // repeated attempt follows such a change of owner, and needs no other.
+            // Unfinished copy-ups may belong to a flatten that has no record, such as one of `rbd`. The owner cancels
+            // it by reopening the image, which fences this client. A repeated attempt follows such a change of owner,
+            // and needs no other.
             if has_unfinished && !session.claimed()?.is_repeated {
                 cancel_in_owner(session, disk).await?;
             }
@@ -179,7 +180,8 @@ async fn copy_from_parent(
     }
 }
 
-/// Looks twice, because the copy-up for a host's write is also unfinished while it is in flight.
+/// Returns true if a copy-up is unfinished in two scans. One scan would also find the copy-up of a host's write that is
+/// in flight.
 async fn has_interrupted_copyups(image: &Image, disk: &Disk, data_pool: &Pool) -> Result<bool> {
     let before = BTreeSet::from_iter(image.unfinished_copyups(&disk.pool, data_pool).await?);
     if before.is_empty() {
