@@ -12,6 +12,7 @@ import time
 import qa
 
 sys.path.insert(0, str(qa.ROOT / "tools" / "lib"))
+import asok  # noqa: E402
 import cluster as vstart  # noqa: E402
 import ports  # noqa: E402
 import procs  # noqa: E402
@@ -72,6 +73,11 @@ class Cluster(qa.Cluster):
     def vstart(self, *words, timeout=180):
         """tools/vstart on this cluster."""
         return qa.run([VSTART, *words, "--dir", self.dir], timeout=timeout)
+
+    def set_option(self, daemon: str, name: str, value: object) -> None:
+        """Sets an option of a Ceph daemon through its admin socket. Unlike `ceph tell`, this takes only milliseconds."""
+        reply = asok.ask(vstart.Cluster(self.dir).admin_socket(daemon), "config set", var=name, val=[str(value)])
+        qa.require(reply and "success" in reply, f"{daemon} has not set {name}: {reply}")
 
     @contextlib.contextmanager
     def flag(self, name):

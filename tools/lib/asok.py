@@ -9,13 +9,13 @@ from typing import Any
 _SECONDS = 10.0
 
 
-def ask(path: pathlib.Path, prefix: str) -> Any:
+def ask(path: pathlib.Path, prefix: str, **arguments: object) -> Any:
     """The answer to a command, decoded; None where no daemon listens or it has no answer yet."""
     try:
         with socket.socket(socket.AF_UNIX) as connection:
             connection.settimeout(_SECONDS)
             connection.connect(str(path))
-            connection.sendall(json.dumps({"prefix": prefix, "format": "json"}).encode() + b"\0")
+            connection.sendall(json.dumps({"prefix": prefix, "format": "json", **arguments}).encode() + b"\0")
             with connection.makefile("rb") as answer:
                 (length,) = struct.unpack(">I", answer.read(4))
                 return json.loads(answer.read(length))
