@@ -42,7 +42,7 @@ EXTRA: dict[str, tuple[Group, ...]] = {
     "manual": (packages.VM,),
     "memory": (packages.BUILD, _named("tgt")),
     "native-reads": (_named("prometheus"),),
-    "newer-ceph": (*_SYSTEM, _FIO),
+    "newer-ceph": (*_SYSTEM, _FIO, _named("debootstrap")),
     "nvme-admin": ({"openssl": "openssl"},),
     "one-pool-hangs": (packages.BUILD,),
     "operations": (_REST_API,),

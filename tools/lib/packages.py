@@ -43,7 +43,7 @@ CLIENTS = {
 }
 # What the tests of the gate run, and what the clients in qa/clients are built with.
 TESTS = {"git": "git", "xz-utils": "xz"}
-TEST_CLIENTS = {"libiscsi-dev": "/usr/include/iscsi/iscsi.h"}
+TEST_CLIENTS = {"libiscsi-dev": "/usr/include/iscsi/iscsi.h", "librbd-dev": BUILD["librbd-dev"]}
 # What qa/ builds its clients and fio's libiscsi engine with.
 CHECKS = {
     **TEST_CLIENTS,
