@@ -30,6 +30,9 @@ ACCELERATOR = {"kvm": "kvm", "tcg": "tcg,tb-size=192"}
 # Linux divides the CPUs among sessions, and each Ceph daemon has its own. With only an equal share, an emulated guest
 # misses its kernel's timeouts on a busy machine. Raising the priority needs root.
 NICE = -6
+# The emulator translates a program again for each address at which it is loaded. Short commands take three times as long
+# with address space randomization.
+FIXED_ADDRESSES = "norandmaps"
 QUIT_SECONDS = 10
 POLL_SECONDS = 0.2
 # <linux/kvm.h>
@@ -199,7 +202,7 @@ def _words(made, kind, memory, disk, ipv6, systemd):
 def _is_booted(made, systemd):
     """The kernel from here; what is written to the disk goes with the machine."""
     return [
-        *("-kernel", made / "vmlinux", "-initrd", made / "initrd", "-append", KERNEL_OPTIONS + (" manager=systemd" if systemd else "")),
+        *("-kernel", made / "vmlinux", "-initrd", made / "initrd", "-append", f"{KERNEL_OPTIONS} {FIXED_ADDRESSES}" + (" manager=systemd" if systemd else "")),
         *("-drive", f"if=none,id=root,format=raw,snapshot=on,file={str(made / 'root.img').replace(',', ',,')}", "-device", "virtio-blk-pci,drive=root"),
     ]
 
