@@ -18,7 +18,7 @@
 //! | the addresses of floating portals, and the agent that holds them | [`portals`] |
 //!
 //! The last three rows model code that is tied to sockets and shard threads. They follow its order of steps and its timeouts, and
-//! must be updated when those change. [`iscsi`] and [`nvme`] are separate worlds that run the production data path.
+//! must be updated when those change. [`data_path`] is a separate world, in which [`iscsi`] and [`nvme`] hosts use that code.
 //!
 //! Invariant: a seed always gives the same run. There is one thread, one random number generator, and a clock that advances only
 //! when every task is idle. Every `select!` is biased, no effect depends on the iteration order of a `HashMap`, and tasks that share
@@ -29,6 +29,7 @@
 mod ceph;
 mod crashes;
 mod daemon;
+mod data_path;
 mod detector;
 mod fault;
 mod forward;

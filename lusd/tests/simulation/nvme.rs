@@ -1,11 +1,5 @@
 //! Runs the production data path against NVMe hosts that may give up a controller at any moment, and repeat its commands at once.
 //!
-//! ```text
-//!   workload ─► host ─► queue ══ network ══► connection, task layer, forwarder, shards (production) ─► disk
-//!      │                                                                                                │
-//!      └─ commands, responses and barriers ──────────► history ◄────────── the changes that landed ─────┘
-//! ```
-//!
 //! | workload | promise |
 //! |---|---|
 //! | [`scenarios`], [`random`] | No change lands after a later one. See doc/internals/stale-writes.md |
@@ -14,15 +8,11 @@
 //!
 //! After every run, no command, buffer or range lock may be left.
 
-mod access;
 mod barriers;
-mod cluster;
 mod command;
-mod disk;
 mod equivalence;
-mod history;
+mod fabric;
 mod host;
-mod peers;
 mod queue;
 mod random;
 mod scenarios;
@@ -30,8 +20,10 @@ mod world;
 
 use std::time::Duration;
 
-use crate::iscsi::network::{Impairment, Link};
+use crate::data_path::network::{Impairment, Link};
 use crate::tests::env_number;
+
+const DISKS: usize = 2;
 
 async fn sleep_ms(ms: u64) {
     tokio::time::sleep(Duration::from_millis(ms)).await;

@@ -18,14 +18,13 @@ use bytes::{Buf, Bytes};
 use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
 
-use super::cluster::Cluster;
-use super::disk::{BLOCK_BYTES, EXTENT_BYTES};
-use super::history::{Entry, Outcome};
-use super::network::Link;
 use super::session::{Initiator, Response, Session, Submitted};
+use crate::data_path::TIMEOUT_MIN;
+use crate::data_path::cluster::Cluster;
+use crate::data_path::disk::{BLOCK_BYTES, EXTENT_BYTES};
+use crate::data_path::history::{Entry, Outcome};
+use crate::data_path::network::Link;
 
-/// The shortest timeout that the manual allows.
-pub(super) const TIMEOUT_MIN: Duration = Duration::from_secs(5);
 /// Longer than any fault.
 pub(super) const PATIENT_TIMEOUT: Duration = Duration::from_secs(60);
 /// How often a command is sent at most while it gets unit attentions.

@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-use super::cluster::Cluster;
-use super::disk::EXTENTS;
-use super::host::{Command, Host, Journal, Op, Recovery, TIMEOUT_MIN};
-use super::network::Impairment;
+use super::host::{Command, Host, Journal, Op, Recovery};
 use super::session::Initiator;
+use crate::data_path::TIMEOUT_MIN;
+use crate::data_path::cluster::{Cluster, bandwidth};
+use crate::data_path::disk::EXTENTS;
+use crate::data_path::network::Impairment;
 
 const OPERATING_SYSTEM: Initiator = Initiator {
     is_synchronous: false,
@@ -77,7 +78,7 @@ impl Scenario {
                 host.execute(0, &read).await;
             }
             Self::DroppedThrottledWrite => {
-                cluster.limit(0, 1024);
+                cluster.limit(0, bandwidth(1024));
                 assert!(host.execute(0, &read).await);
                 assert!(!host.execute(0, &abandoned(Recovery::Forget)).await);
                 assert!(host.execute(1, &write).await);

@@ -1,18 +1,15 @@
 //! The tests: random seeds, fixed scenarios, and each of the daemon's checks disabled in turn.
 
 use std::rc::Rc;
-use std::sync::Arc;
-use std::time::Duration;
 
 use lusd_block::stale::Check;
-use tokio::time::timeout;
 
-use super::cluster::Cluster;
 use super::host::Journal;
 use super::scenarios::Scenario;
-use super::{barriers, history, workload};
+use super::{barriers, workload};
+use crate::data_path::cluster::{Cluster, bandwidth};
+use crate::data_path::{Protocol, history, simulate};
 use crate::oracle::{Kind, Violation};
-use crate::sim::Sim;
 use crate::tests::{check_in_parallel, env_number, print_uncaptured};
 
 const SEEDS: u64 = 100;
@@ -23,24 +20,6 @@ const LONE_HOST_SEEDS: u64 = 4;
 const THROTTLED_SEEDS: u64 = 5;
 /// The maximum number of seeds tried until a disabled check causes a violation.
 const CHECK_SEEDS: u64 = 3000;
-/// No run takes this much simulated time.
-const RUN_TIMEOUT: Duration = Duration::from_secs(1000);
-
-/// Runs `world` on a simulated clock. Returns its result and the trace.
-pub(super) fn simulate<T>(
-    seed: u64,
-    traced: bool,
-    world: impl AsyncFnOnce(Arc<Sim>) -> T,
-) -> (T, Vec<String>) {
-    let runtime =
-        tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
-    let _context = runtime.enter();
-    tokio::task::LocalSet::new().block_on(&runtime, async {
-        let sim = Sim::new(seed, &[], traced);
-        let result = timeout(RUN_TIMEOUT, world(sim.clone())).await;
-        (result.unwrap_or_else(|_| panic!("seed {seed} hangs:\n{}", sim.trace().join("\n"))), sim.trace())
-    })
-}
 
 /// A violation, and the trace.
 type Report = (Option<Violation>, Vec<String>);
@@ -48,7 +27,8 @@ type Report = (Option<Violation>, Vec<String>);
 /// Runs `hosts` on a new cluster with one LU. Prefers a violation of the history to others.
 fn simulate_hosts(seed: u64, traced: bool, hosts: impl AsyncFnOnce(Rc<Cluster>, Rc<Journal>)) -> Report {
     simulate(seed, traced, async |sim| {
-        let (cluster, journal) = (Cluster::start(sim.clone(), &[0], 1).await, Rc::<Journal>::default());
+        let (cluster, journal) =
+            (Cluster::start(sim.clone(), Protocol::Iscsi, &[0], 1).await, Rc::<Journal>::default());
         hosts(cluster.clone(), journal.clone()).await;
         cluster.shut_down().await;
         let unexplained = history::check(&journal.entries.borrow()).err();
@@ -63,7 +43,7 @@ fn run(seed: u64, traced: bool) -> Report {
             return workload::lone_host(cluster, journal).await;
         }
         if seed.is_multiple_of(THROTTLED_SEEDS) {
-            cluster.limit(0, 1024 << cluster.sim.index(3));
+            cluster.limit(0, bandwidth(1024 << cluster.sim.index(3)));
         }
         workload::abandoning_hosts(cluster, journal).await;
     })

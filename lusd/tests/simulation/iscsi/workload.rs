@@ -12,11 +12,12 @@ use std::time::Duration;
 use tokio::task::{JoinHandle, spawn_local};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::cluster::{Cluster, DAEMONS};
-use super::disk::EXTENTS;
-use super::host::{Command, Host, Journal, Op, PATIENT_TIMEOUT, Recovery, TIMEOUT_MIN};
-use super::network::{Impairment, LATENCY, Link};
+use super::host::{Command, Host, Journal, Op, PATIENT_TIMEOUT, Recovery};
 use super::session::Initiator;
+use crate::data_path::TIMEOUT_MIN;
+use crate::data_path::cluster::{Cluster, DAEMONS};
+use crate::data_path::disk::EXTENTS;
+use crate::data_path::network::{Impairment, LATENCY, Link};
 use crate::sim::{Sim, lock, report};
 
 const EPISODES: usize = 3;

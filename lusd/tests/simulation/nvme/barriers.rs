@@ -1,7 +1,7 @@
 //! Aims barriers at waiting commands. In each round, a victim sends a burst that has to wait, a barrier ends it, the victim
 //! regains access, and the other host uses the same blocks.
 
-use std::cell::{Cell, RefCell};
+use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::Mutex;
@@ -10,21 +10,21 @@ use std::time::Duration;
 use lus_map::Limits;
 use tokio::task::{JoinHandle, spawn_local};
 
-use super::access::Access;
-use super::cluster::{Cluster, DAEMONS, simulate};
-use super::command::{Op, reservation, status};
-use super::disk::{DISKS, FUSED_EXTENT, Place};
-use super::history::{Barrier, History, Scope};
+use super::command::{Command, Op, reservation, status};
+use super::fabric::{Fabric, simulate};
 use super::host::{Multipath, PATHS, Path};
 use super::queue::IN_CAPSULE_BYTES;
 use super::world::World;
-use super::{hold, seeds, sleep_ms};
+use super::{DISKS, hold, seeds, sleep_ms};
+use crate::data_path::cluster::{DAEMONS, Revocation};
+use crate::data_path::disk::{EXTENTS, FUSED_EXTENT};
+use crate::data_path::log::{Event, Log};
+use crate::data_path::{Protocol, oracle};
 use crate::sim::{Sim, lock, report};
 use crate::tests::check_in_parallel;
 
 /// In this many seeds, each kind of barrier meets each kind of wait.
 const SEEDS: u64 = Wait::ALL.len() as u64;
-const EXTENTS: u64 = FUSED_EXTENT;
 /// The length of the writes that exhaust the buffer pools: 1 MiB.
 const LARGE_BLOCKS: u32 = 2048;
 
@@ -119,8 +119,8 @@ impl Round {
         let burst = self.send_burst(&path).await;
         sleep_ms(self.sim().number(10..=wait_ms / 4)).await;
         let is_waiting = |number: &u64| {
-            world.history.borrow().attempts[*number as usize - 1].response.is_none()
-                && lock(&cluster.disks[disk]).log.iter().all(|landing| landing.number != *number)
+            world.log.commands.borrow().iter().all(|ended| ended.number != *number)
+                && lock(&cluster.lus[disk].disk).steps.iter().all(|step| step.number != *number)
         };
         if burst.iter().any(is_waiting) {
             lock(coverage).insert((kind, self.waits[0]));
@@ -128,17 +128,17 @@ impl Round {
         if self.sim().chance(150) {
             path.give_up();
         }
-        let (access, first) = (cluster.access(), world.history.borrow().barriers.len());
         self.keep_writing(path.clone());
-        self.raise_barrier(keys).await;
+        let revocation = self.raise_barrier(keys).await;
+        self.sim().note(|| "BARRIER is complete".into());
         self.disturb_owner();
         let regains_at_once = self.sim().chance(600);
         if !regains_at_once {
             self.use_blocks().await;
         }
-        if matches!(kind, Kind::Detach | Kind::ReadOnly | Kind::RemoveHost | Kind::AddressRule) {
-            world.history.borrow_mut().barriers[first].denied_until = cluster.sim.now();
-            cluster.configure(&access, 0).await;
+        if let Some(revocation) = revocation {
+            world.log.lift(revocation, cluster.sim.now());
+            cluster.change_map(0, |map| map.revoked.clear()).await;
         } else if kind == Kind::PreemptAndAbort && self.sim().chance(500) {
             self.spawn(async move |world| _ = world.execute(victim, Op::ReplaceKey, disk, 0).await);
         } else if kind == Kind::PreemptAndAbort {
@@ -169,7 +169,7 @@ impl Round {
             self.world.change_path(self.victim);
             let path = self.world.path(self.victim, self.disk).await;
             if !self.waits.contains(&Wait::PeerLink)
-                || path.daemon != self.world.cluster.owners.get()[self.disk]
+                || path.daemon != self.world.cluster.lus[self.disk].owner.get()
             {
                 return path;
             }
@@ -194,15 +194,17 @@ impl Round {
         };
         for wait in self.waits.clone() {
             match wait {
-                Wait::DiskLimit => cluster.limit_disk(disk, limits),
-                Wait::HostLimit => cluster.limit_host(self.victim, limits),
+                Wait::DiskLimit => cluster.limit(disk, limits),
+                Wait::HostLimit => {
+                    cluster.change_map(0, |map| map.limited = Some((self.victim, limits))).await
+                }
                 Wait::Data => path.queues.iter().for_each(|queue| {
                     queue.set_in_capsule_bytes(0);
                     hold(&queue.to_host, ms);
                 }),
                 Wait::Memory | Wait::SlowDisk => {
                     let after = |ms| sim.now() + Duration::from_millis(ms);
-                    lock(&cluster.disks[disk]).slow = (after(30), after(ms));
+                    lock(&cluster.lus[disk].disk).slow = (after(30), after(ms));
                 }
                 Wait::WriterRole => {
                     world.change_path(self.victim);
@@ -212,12 +214,14 @@ impl Round {
                     }
                     hold(&path.admin.to_target, ms);
                 }
-                Wait::PeerLink => hold(&cluster.links[path.daemon][cluster.owners.get()[disk]], ms),
+                Wait::PeerLink => hold(&cluster.links(path.daemon, cluster.lus[disk].owner.get())[0], ms),
                 Wait::Move => {
                     let to = sim.index(DAEMONS);
-                    self.spawn(async move |world| world.cluster.hand_over(disk, to, ms).await);
+                    self.spawn(async move |world| world.cluster.hand_over_in(disk, to, ms).await);
                 }
-                Wait::Snapshot => self.spawn(async move |world| world.cluster.snapshot(disk, ms).await),
+                Wait::Snapshot => self.spawn(async move |world| {
+                    _ = world.cluster.snapshot(disk, true, Duration::from_millis(ms)).await
+                }),
                 Wait::Network => path.queues.iter().for_each(|queue| hold(&queue.to_target, ms)),
             }
         }
@@ -234,8 +238,8 @@ impl Round {
                 1 => Op::WriteZeroes,
                 2 => Op::Deallocate,
                 4 => {
-                    let disk = lock(&self.world.cluster.disks[self.disk]);
-                    Op::CompareAndWrite(disk.number_in(Place::Extent(FUSED_EXTENT)))
+                    let disk = lock(&self.world.cluster.lus[self.disk].disk);
+                    Op::CompareAndWrite(disk.number_in(FUSED_EXTENT))
                 }
                 5 | 6 => {
                     let disk = self.sim().index(DISKS);
@@ -246,7 +250,7 @@ impl Round {
                 _ => Op::Write(1),
             };
             let is_fused = matches!(op, Op::CompareAndWrite(_));
-            let extent = if is_fused { FUSED_EXTENT } else { self.sim().number(0..=EXTENTS - 1) };
+            let extent = if is_fused { FUSED_EXTENT } else { self.sim().index(EXTENTS) };
             let is_other = !is_fused && op != Op::Register && self.sim().chance(150);
             let disk = if is_other { (self.disk + 1) % DISKS } else { self.disk };
             let Some((number, task)) = self.world.issue(path, op, disk, extent) else {
@@ -286,12 +290,7 @@ impl Round {
             let mut writes = Vec::new();
             for _ in 0..4 {
                 sleep_ms(world.cluster.sim.number(0..=40)).await;
-                writes.extend(world.issue(
-                    &path,
-                    Op::Write(1),
-                    disk,
-                    world.cluster.sim.number(0..=EXTENTS - 1),
-                ));
+                writes.extend(world.issue(&path, Op::Write(1), disk, world.cluster.sim.index(EXTENTS)));
             }
             for (_, write) in writes {
                 write.await.unwrap();
@@ -299,54 +298,44 @@ impl Round {
         });
     }
 
-    /// Returns when the barrier is reported complete.
-    async fn raise_barrier(&self, keys: [u64; 2]) {
-        let (Self { world, kind, victim: host, disk, .. }, cluster) = (self, &self.world.cluster);
-        let record = |scope| {
-            let (name, completed) = (format!("{kind:?} with {:?}", self.waits), cluster.sim.now());
-            cluster.sim.note(|| format!("BARRIER is complete: {scope:?}"));
-            world.history.borrow_mut().barriers.push(Barrier {
-                name,
-                scope,
-                completed,
-                denied_until: completed,
-            });
-        };
-        let before = cluster.access();
-        let mut access = before.clone();
-        match kind {
+    /// Waits until the barrier is reported complete. For a revocation, returns its index in the log.
+    async fn raise_barrier(&self, keys: [u64; 2]) -> Option<usize> {
+        let (World { cluster, log, .. }, host, disk, sim) =
+            (&*self.world, self.victim, self.disk, self.sim());
+        let (lun, lag_ms) = (cluster.nsid(disk) as usize - 1, [0, 30, 300][sim.index(3)]);
+        let (how, lus) = match self.kind {
+            Kind::Detach => (Revocation::Unmap { lun }, vec![disk]),
+            Kind::ReadOnly => (Revocation::ReadOnly { lun }, vec![disk]),
+            Kind::RemoveHost => (Revocation::HostRemoved, (0..DISKS).collect()),
+            Kind::AddressRule => (Revocation::AddressRule, (0..DISKS).collect()),
             Kind::PreemptAndAbort => {
                 let fields = self.preempt_action | reservation::WRITE_EXCLUSIVE_REGISTRANTS_ONLY;
-                if let Some(sent) =
-                    world.reserve(self.survivor, *disk, (reservation::ACQUIRE, fields), keys).await
-                {
-                    record(Scope::Host { host: *host, disk: Some(*disk), arrived_before: sent });
-                }
-                return;
+                let sent =
+                    self.world.reserve(self.survivor, disk, (reservation::ACQUIRE, fields), keys).await?;
+                let event = Event::PreemptAndAbort { host, sessions: vec![host as u64] };
+                log.complete(log.begin(event, vec![disk], sent), sim.now());
+                return None;
             }
-            Kind::Detach => access.detached = Some((*host, *disk)),
-            Kind::ReadOnly => access.read_only = Some((*host, *disk)),
-            Kind::RemoveHost => access.hosts.retain(|other| other != host),
-            Kind::AddressRule => access.misplaced = Some(*host),
-            Kind::Remap => access.nsids.rotate_left(1),
-        }
-        cluster.configure(&access, [0, 30, 300][self.sim().index(3)]).await;
-        if *kind == Kind::Remap {
-            let Access { nsids, .. } = before;
-            (0..DISKS).for_each(|disk| record(Scope::Namespace { nsid: nsids[disk], disk }));
-        } else {
-            let disk = Some(*disk).filter(|_| matches!(kind, Kind::Detach | Kind::ReadOnly));
-            record(Scope::Host { host: *host, disk, arrived_before: cluster.sim.now() });
-        }
+            Kind::Remap => {
+                let before = cluster.map.borrow().luns.clone();
+                cluster.change_map(lag_ms, |map| map.luns.rotate_left(1)).await;
+                for (lun, disk) in before.into_iter().enumerate() {
+                    log.completed(Event::Renumbering { lun }, vec![disk], sim.now());
+                }
+                return None;
+            }
+        };
+        cluster.change_map(lag_ms, |map| map.revoked.push((host, how))).await;
+        Some(log.completed(Event::Revocation { host, how }, lus, sim.now()))
     }
 
     /// Sometimes changes the disk's owner after the barrier, which the next owner must honour too.
     fn disturb_owner(&mut self) {
         let (disk, to, ms) = (self.disk, self.sim().index(DAEMONS), self.sim().number(1..=500));
         match self.sim().index(6) {
-            0 => self.spawn(async move |world| world.cluster.hand_over(disk, to, ms).await),
+            0 => self.spawn(async move |world| world.cluster.hand_over_in(disk, to, ms).await),
             1 => self.spawn(async move |world| {
-                world.cluster.fail_over(world.cluster.owners.get()[disk], ms).await
+                world.cluster.kill_and_restart(world.cluster.lus[disk].owner.get(), ms).await
             }),
             _ => {}
         }
@@ -356,7 +345,9 @@ impl Round {
     async fn use_blocks(&mut self) {
         let (survivor, disk) = (self.survivor, self.disk);
         if self.sim().chance(300) {
-            self.spawn(async move |world| world.cluster.snapshot(disk, 1).await);
+            self.spawn(async move |world| {
+                _ = world.cluster.snapshot(disk, true, Duration::from_millis(1)).await
+            });
         }
         let uses = Vec::from_iter((0..EXTENTS).map(|extent| {
             let (world, op) =
@@ -373,8 +364,8 @@ impl Round {
         for task in tasks {
             task.await.unwrap();
         }
-        world.cluster.limit_disk(disk, Limits::default());
-        world.cluster.limit_host(victim, Limits::default());
+        world.cluster.limit(disk, Limits::default());
+        world.cluster.change_map(0, |map| map.limited = None).await;
         path.queues.iter().for_each(|queue| queue.set_in_capsule_bytes(IN_CAPSULE_BYTES));
         if kind == Kind::PreemptAndAbort {
             let key = world.execute(survivor, Op::ReplaceKey, disk, 0).await;
@@ -392,14 +383,14 @@ impl Round {
 
 /// Runs one round for each kind of barrier.
 fn run(seed: u64, preempt_action: u32, coverage: &Coverage) -> Result<(), String> {
-    let mut history = History::default();
-    let disks = simulate(seed, async |cluster: Rc<Cluster>| {
+    let log = Rc::<Log>::default();
+    let disks = simulate(seed, async |cluster: Rc<Fabric>| {
         let (sim, hosts) = (cluster.sim.clone(), [0, 1].map(|host| Multipath::new(&cluster, host)));
-        cluster.hand_over(1, sim.index(DAEMONS), 0).await;
+        cluster.hand_over_in(1, sim.index(DAEMONS), 0).await;
         let world = Rc::new(World {
             cluster,
             hosts,
-            history: RefCell::default(),
+            log: log.clone(),
             preferred: Default::default(),
             has_remapped: Cell::new(false),
         });
@@ -423,10 +414,9 @@ fn run(seed: u64, preempt_action: u32, coverage: &Coverage) -> Result<(), String
             round.run(coverage).await;
             world.has_remapped.set(world.has_remapped.get() || kind == Kind::Remap);
         }
-        history = world.history.take();
     })?;
-    let checked = disks.iter().enumerate().try_for_each(|(index, disk)| history.check(index, disk));
-    checked.map_err(|fault| format!("LUS_SIM_SEED={seed}: {fault}"))
+    let violations = oracle::check(Protocol::Nvme, &log, &disks);
+    violations.first().map_or(Ok(()), |violation| Err(format!("LUS_SIM_SEED={seed}: {violation}")))
 }
 
 #[test]
@@ -443,17 +433,29 @@ fn no_command_outlives_a_barrier() {
     );
 }
 
-/// With this seed, a write reaches a forwarder during read-only access, and waits there until access is back.
+/// The writes reach a forwarder during read-only access, and wait there until access is back.
 #[test]
 fn write_that_arrives_while_its_host_is_read_only_never_starts() {
-    assert_eq!(run(28, reservation::PREEMPT_AND_ABORT, &Coverage::default()), Ok(()));
+    let write = |number| Command { op: Op::Write(1), disk: 0, extent: 0, number };
+    let disks = simulate(0, async |cluster: Rc<Fabric>| {
+        let path = Path::connect(&cluster, 0, 1).await.unwrap();
+        path.execute(&[write(1)]).await;
+        let limits = Limits { iops: 4.try_into().ok(), ..Limits::default() };
+        cluster.change_map(0, |map| map.limited = Some((0, limits))).await;
+        cluster.change_map(0, |map| map.revoked.push((0, Revocation::ReadOnly { lun: 0 }))).await;
+        (2..12).for_each(|number| drop(path.send(0, write(number))));
+        sleep_ms(100).await;
+        assert!(path.is_waiting());
+        cluster.change_map(0, |map| map.revoked.clear()).await;
+    });
+    assert_eq!(disks.unwrap()[0].number_in(0), 1);
 }
 
 #[test]
 fn oracle_detects_that_a_preempt_without_abort_is_no_barrier() {
     let is_detected = |seed| {
         run(seed, reservation::PREEMPT, &Coverage::default())
-            .is_err_and(|fault| fault.contains("PreemptAndAbort with"))
+            .is_err_and(|fault| fault.contains("after PreemptAndAbort"))
     };
     assert!((0..3 * SEEDS).any(is_detected));
 }

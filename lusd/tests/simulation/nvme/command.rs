@@ -2,7 +2,9 @@
 
 use lus_load::nvme::request::{Request, op};
 
-use super::disk::{BLOCK_BYTES, EXTENT_BYTES, Place, ZEROED_BLOCKS_MIN, pattern, source_lba};
+use crate::data_path::disk::{
+    BLOCK_BYTES, KEY_EXTENT, NVME_EXTENT_BYTES, ZEROED_BLOCKS_MIN, pattern, source_lba,
+};
 
 /// Statuses: the type in the high byte, the code in the low byte.
 pub(super) mod status {
@@ -68,37 +70,38 @@ impl Op {
 pub(super) struct Command {
     pub(super) op: Op,
     pub(super) disk: usize,
-    pub(super) extent: u64,
+    pub(super) extent: usize,
     pub(super) number: u64,
 }
 
 impl Command {
-    pub(super) fn place(self) -> Place {
+    /// Returns the extent under which the disk logs the command.
+    pub(super) fn place(self) -> usize {
         match self.op {
-            Op::ReplaceKey | Op::Register => Place::ReservationKey,
-            _ => Place::Extent(self.extent),
+            Op::ReplaceKey | Op::Register => KEY_EXTENT,
+            _ => self.extent,
         }
     }
 
     pub(super) fn lba(self) -> u64 {
-        self.extent * EXTENT_BYTES / BLOCK_BYTES
+        (self.extent * NVME_EXTENT_BYTES / BLOCK_BYTES) as u64
     }
 
     /// Returns the first half of a fused command.
     pub(super) fn compare(self, nsid: u32) -> Option<Request> {
         let Op::CompareAndWrite(expected) = self.op else { return None };
-        let data = pattern(self.disk, expected, BLOCK_BYTES as usize);
+        let data = pattern(self.disk, expected, BLOCK_BYTES);
         Some(fused(Request::blocks(op::COMPARE, nsid, self.lba(), 1).writing(data), 1))
     }
 
     /// Returns the command, or the second half of a fused one.
     pub(super) fn request(self, nsid: u32) -> Request {
         let (lba, zeroed) = (self.lba(), (ZEROED_BLOCKS_MIN + self.number) as u32);
-        assert!(u64::from(zeroed) * BLOCK_BYTES <= EXTENT_BYTES, "the number does not fit into a length");
+        assert!(zeroed as usize * BLOCK_BYTES <= NVME_EXTENT_BYTES, "the number does not fit into a length");
         match self.op {
             Op::Read => Request::blocks(op::READ, nsid, lba, 1).reading(BLOCK_BYTES as u32),
             Op::Write(blocks) => {
-                let data = pattern(self.disk, self.number, blocks as usize * BLOCK_BYTES as usize);
+                let data = pattern(self.disk, self.number, blocks as usize * BLOCK_BYTES);
                 Request::blocks(op::WRITE, nsid, lba, blocks).writing(data)
             }
             Op::CompareAndWrite(_) => fused(Self { op: Op::Write(1), ..self }.request(nsid), 2),

@@ -5,17 +5,20 @@
 //! * Either path may return a path error, after which the host repeats the command.
 
 use std::collections::BTreeSet;
+use std::mem::discriminant;
 use std::rc::Rc;
+use std::time::Duration;
 
 use fastrand::Rng;
 use lus_load::nvme::request::{Request, op};
 use lus_map::Limits;
 
-use super::cluster::{Cluster, SHARDS, simulate};
 use super::command::{Command, Op, reservation, reserve, status};
-use super::disk::{BLOCK_BYTES, DISKS, Place, pattern};
+use super::fabric::{Fabric, simulate};
 use super::host::Path;
-use super::{seeds, sleep_ms};
+use super::{DISKS, seeds, sleep_ms};
+use crate::data_path::cluster::{Revocation, SHARDS};
+use crate::data_path::disk::{BLOCK_BYTES, pattern};
 use crate::sim::lock;
 use crate::tests::check_in_parallel;
 
@@ -28,20 +31,20 @@ const FORWARDER: usize = 1;
 type Outcome = (String, Vec<(u16, bool, Vec<u8>)>);
 
 /// Returns a command for `disk`, or the two halves of a fused one.
-fn draw_requests(rng: &mut Rng, cluster: &Cluster, disk: usize, number: u64) -> Vec<Request> {
+fn draw_requests(rng: &mut Rng, cluster: &Fabric, disk: usize, number: u64) -> Vec<Request> {
     const RESERVATION_REPORT: u8 = 0x0e;
-    let (nsid, extent) = (cluster.access().nsids[disk], rng.u64(..3));
+    let (nsid, extent) = (cluster.nsid(disk), rng.usize(..3));
     let command = |op| Command { op, disk, extent, number };
-    let stored = lock(&cluster.disks[disk]).number_in(Place::Extent(extent));
+    let stored = lock(&cluster.lus[disk].disk).number_in(extent);
     let expected = stored + rng.u64(..=1);
-    let data = pattern(disk, expected, BLOCK_BYTES as usize);
+    let data = pattern(disk, expected, BLOCK_BYTES);
     let compare = Request::blocks(op::COMPARE, nsid, command(Op::Read).lba(), 1).writing(data);
     let (keys, rtype) = ([rng.u64(1..=2), rng.u64(1..=2)], rng.u32(1..=6) << 8);
     vec![match rng.u8(..20) {
         0..=2 => command(Op::Read).request(nsid),
         3 => {
             let source = rng.usize(..DISKS);
-            command(Op::Copy { disk: source, nsid: cluster.access().nsids[source] }).request(nsid)
+            command(Op::Copy { disk: source, nsid: cluster.nsid(source) }).request(nsid)
         }
         4 | 5 => command(Op::Write([1, 8, 512][rng.usize(..3)])).request(nsid),
         6 => command(Op::WriteZeroes).request(nsid),
@@ -64,29 +67,33 @@ fn draw_requests(rng: &mut Rng, cluster: &Cluster, disk: usize, number: u64) -> 
 }
 
 /// Changes the hosts' access or a QoS limit, or takes a snapshot.
-async fn administer(rng: &mut Rng, cluster: &Cluster, host: usize, disk: usize) {
-    let mut access = cluster.access();
+async fn administer(rng: &mut Rng, cluster: &Fabric, host: usize, disk: usize) {
+    let mut revoked = cluster.map.borrow().revoked.clone();
+    let mut toggle = |how| match revoked.iter().position(|(_, it)| discriminant(it) == discriminant(&how)) {
+        Some(index) => _ = revoked.remove(index),
+        None => revoked.push((host, how)),
+    };
     let mut rate = || rng.choice([0, 0, 0, 0, 20]).and_then(std::num::NonZero::new);
     let limits = Limits { iops: rate(), read_iops: rate(), write_iops: rate(), ..Limits::default() };
     match rng.u8(..5) {
-        0 => access.detached = access.detached.is_none().then_some((host, disk)),
-        1 => access.read_only = access.read_only.is_none().then_some((host, disk)),
-        2 => cluster.limit_disk(disk, limits),
-        3 => cluster.limit_host(host, limits),
-        _ => cluster.snapshot(disk, 1).await,
+        0 => toggle(Revocation::Unmap { lun: disk }),
+        1 => toggle(Revocation::ReadOnly { lun: disk }),
+        2 => cluster.limit(disk, limits),
+        3 => cluster.change_map(0, |map| map.limited = Some((host, limits))).await,
+        _ => _ = cluster.snapshot(disk, true, Duration::from_millis(1)).await,
     }
-    cluster.configure(&access, 0).await;
+    cluster.change_map(0, |map| map.revoked = revoked).await;
     // The hosts scan their namespaces meanwhile.
     sleep_ms(100).await;
 }
 
-async fn step(rng: &mut Rng, cluster: &Cluster, paths: &[Rc<Path>], number: u64) -> Outcome {
+async fn step(rng: &mut Rng, cluster: &Fabric, paths: &[Rc<Path>], number: u64) -> Outcome {
     const RESERVATION_NOTIFICATION_LOG: u8 = 0x80;
     let (path, disk) = (&paths[rng.usize(..paths.len())], rng.usize(..DISKS));
     let (queue, requests) = match rng.u8(..12) {
         0 => {
             administer(rng, cluster, path.host, disk).await;
-            return (format!("step {number}: {:?}", cluster.access()), Vec::new());
+            return (format!("step {number}: {:?}", cluster.map.borrow()), Vec::new());
         }
         1 => (&path.admin, vec![Request::get_log(RESERVATION_NOTIFICATION_LOG, 64)]),
         _ => (&path.queues[rng.usize(..SHARDS)], draw_requests(rng, cluster, disk, number)),
@@ -109,7 +116,7 @@ async fn step(rng: &mut Rng, cluster: &Cluster, paths: &[Rc<Path>], number: u64)
 /// Runs the script with all controllers at `daemon`. Returns the steps' outcomes, and then those of the disks.
 fn run(seed: u64, daemon: usize) -> Result<Vec<Outcome>, String> {
     let (mut rng, mut outcomes) = (Rng::with_seed(seed), Vec::new());
-    let disks = simulate(seed, async |cluster: Rc<Cluster>| {
+    let disks = simulate(seed, async |cluster: Rc<Fabric>| {
         let mut paths = Vec::new();
         for host in [0, 0, 1] {
             paths.push(Path::connect(&cluster, host, daemon).await.unwrap());
@@ -117,10 +124,13 @@ fn run(seed: u64, daemon: usize) -> Result<Vec<Outcome>, String> {
         for number in 1..=STEPS {
             outcomes.push(step(&mut rng, &cluster, &paths, number).await);
         }
+        for disk in 0..DISKS {
+            outcomes.push((format!("{:?}", cluster.records.read(disk).await.reservations), Vec::new()));
+        }
     })?;
     for disk in disks {
-        let changes = Vec::from_iter(disk.log.iter().map(|landing| (landing.place, landing.number)));
-        outcomes.push((format!("{changes:?}, {:?}", disk.reservations), Vec::new()));
+        let changes = Vec::from_iter(disk.steps.iter().map(|step| (step.written.start, step.number)));
+        outcomes.push((format!("{changes:?}"), Vec::new()));
     }
     Ok(outcomes)
 }

@@ -19,12 +19,11 @@ use lus_load::wire::Digests;
 use tokio::sync::Notify;
 use tokio::task::spawn_local;
 
-use super::access::{SUBSYSTEM, host_name};
-use super::cluster::{Cluster, DAEMONS, SHARDS, lu_id};
 use super::command::{Command, Op, status};
-use super::disk::DISKS;
+use super::fabric::Fabric;
 use super::queue::{DEPTH, Queue};
-use super::sleep_ms;
+use super::{DISKS, sleep_ms};
+use crate::data_path::cluster::{DAEMONS, SHARDS, SUBSYSTEM, host_nqn, lu_id};
 use crate::sim::{lock, report};
 
 /// Longer than a run, so that the host need not send Keep Alive.
@@ -32,7 +31,7 @@ const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(3600);
 const CHANGED_NAMESPACES_LOG: u8 = 0x04;
 
 pub(super) struct Path {
-    cluster: Rc<Cluster>,
+    cluster: Rc<Fabric>,
     pub(super) host: usize,
     pub(super) daemon: usize,
     id: u16,
@@ -46,7 +45,7 @@ pub(super) struct Path {
 
 impl Path {
     /// Returns `None` if the daemon refuses the host, or closes a connection.
-    pub(super) async fn connect(cluster: &Rc<Cluster>, host: usize, daemon: usize) -> Option<Rc<Self>> {
+    pub(super) async fn connect(cluster: &Rc<Fabric>, host: usize, daemon: usize) -> Option<Rc<Self>> {
         let admin = Queue::open(cluster, daemon, cluster.sim.index(SHARDS)).await?;
         let mut queues = Vec::new();
         let Some(id) = connect_queues(cluster, host, daemon, &admin, &mut queues).await else {
@@ -139,13 +138,8 @@ impl Path {
             let response = responded.await.ok();
             let status = response.as_ref().map(|response| response.status);
             cluster.sim.note(|| format!("#{number} gets {status:03x?}"));
-            let has_landed = || {
-                lock(&cluster.disks[disk])
-                    .log
-                    .iter()
-                    .rev()
-                    .any(|it| (it.place, it.number) == (command.place(), number))
-            };
+            let has_landed =
+                || lock(&cluster.lus[disk].disk).changes(command.place()).rev().any(|it| it.number == number);
             if status == Some(status::SUCCESS) && op != Op::Read && !has_landed() {
                 report!(cluster.sim, LostWrite, "{command:?} succeeded, but is not on the disk");
             }
@@ -202,7 +196,7 @@ impl fmt::Display for Path {
 
 /// Creates and enables a controller, adds its I/O queues to `queues`, and returns its ID.
 async fn connect_queues(
-    cluster: &Cluster,
+    cluster: &Fabric,
     host: usize,
     daemon: usize,
     admin: &Queue,
@@ -213,7 +207,7 @@ async fn connect_queues(
     const ASYNC_EVENT_CONFIGURATION: u8 = 0x0b;
     const NAMESPACE_AND_ANA_NOTICES: u32 = 1 << 8 | 1 << 11;
     let parameters = Parameters {
-        host: host_name(host),
+        host: host_nqn(host),
         subsystem: SUBSYSTEM.to_owned(),
         digests: Digests::default(),
         kato: KEEP_ALIVE_TIMEOUT,
@@ -233,7 +227,7 @@ async fn connect_queues(
 
 /// A host with several paths, each of which it connects when it needs the path.
 pub(super) struct Multipath {
-    cluster: Rc<Cluster>,
+    cluster: Rc<Fabric>,
     pub(super) host: usize,
     /// The path with the index `n` leads to the daemon `n % DAEMONS`.
     paths: [tokio::sync::Mutex<Option<Rc<Path>>>; PATHS],
@@ -243,7 +237,7 @@ pub(super) struct Multipath {
 pub(super) const PATHS: usize = DAEMONS + 1;
 
 impl Multipath {
-    pub(super) fn new(cluster: &Rc<Cluster>, host: usize) -> Self {
+    pub(super) fn new(cluster: &Rc<Fabric>, host: usize) -> Self {
         Self { cluster: cluster.clone(), host, paths: Default::default() }
     }
 

@@ -11,14 +11,13 @@ use bytes::Bytes;
 use lus_load::nvme::queue::{self as protocol, IC_LEN, Response};
 use lus_load::nvme::request::Request;
 use lus_load::wire::{Digests, Input};
-use lusd_nvme_tcp::service::serve_stream;
 use lusd_tcp::stream::SimulatedStream;
 use tokio::sync::oneshot;
 use tokio::task::spawn_local;
 use tokio::time::Instant;
 
-use super::cluster::Cluster;
-use crate::iscsi::network::{self, Link, Socket};
+use crate::data_path::cluster::Cluster;
+use crate::data_path::network::{Link, Socket};
 use crate::sim::{Sim, report};
 
 pub(super) const DEPTH: u16 = 127;
@@ -41,15 +40,8 @@ pub(super) struct Queue {
 impl Queue {
     /// Connects to a shard of a daemon, and exchanges ICReq and ICResp.
     pub(super) async fn open(cluster: &Cluster, daemon: usize, shard: usize) -> Option<Rc<Self>> {
-        let daemon = Some(&cluster.daemons[daemon]).filter(|daemon| !daemon.is_dead())?;
         let [to_target, to_host] = <[Rc<Link>; 2]>::default();
-        let [socket, far] = network::connect([to_target.clone(), to_host.clone()]);
-        spawn_local(serve_stream(
-            daemon.shards[shard].clone(),
-            daemon.nvme.clone(),
-            daemon.accepted.add(far),
-            None,
-        ));
+        let socket = cluster.connect_nvme(daemon, shard, [to_target.clone(), to_host.clone()])?;
         socket.send(Bytes::copy_from_slice(&protocol::ic_request(Digests::default())));
         let response = receive(&socket, IC_LEN).await;
         let mut protocol = protocol::Queue::new(response.first_chunk()?, Digests::default(), DEPTH).unwrap();

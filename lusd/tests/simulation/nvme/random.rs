@@ -7,11 +7,12 @@ use std::time::Duration;
 use lusd_block::stale::Check;
 use tokio::task::spawn_local;
 
-use super::cluster::{Cluster, DAEMONS, SHARDS, simulate};
 use super::command::{Command, Op};
-use super::disk::{DISKS, Disk, Landing};
+use super::fabric::{Fabric, simulate};
 use super::host::{Multipath, PATHS, Path};
 use super::{hold, seeds, sleep_ms};
+use crate::data_path::cluster::{DAEMONS, SHARDS};
+use crate::data_path::disk::{Disk, EXTENTS, Step};
 use crate::sim::lock;
 use crate::tests::check_in_parallel;
 
@@ -19,12 +20,11 @@ const SEEDS: u64 = 3;
 /// The maximum number of seeds tried until a broken rule causes a stale change.
 const SEARCH_SEEDS: u64 = 30;
 const FAULTS: usize = 30;
-const EXTENTS: u64 = 3;
 /// How long a standby host waits before it continues the work of a dead one, in milliseconds.
 const HOST_FAILOVER_MS: u64 = 5000;
 
 struct Workload {
-    cluster: Rc<Cluster>,
+    cluster: Rc<Fabric>,
     /// The active host, or `None` during a failover between hosts.
     active: RefCell<Option<Rc<Multipath>>>,
     /// The path for new commands, or `None` for a random one each time.
@@ -36,7 +36,7 @@ struct Workload {
 
 impl Workload {
     /// Changes an extent or the key again and again, and repeats each command until it succeeds.
-    async fn work(self: Rc<Self>, extent: u64) {
+    async fn work(self: Rc<Self>, extent: usize) {
         let sim = &self.cluster.sim;
         for number in (1..).take_while(|_| !self.is_stopping.get()) {
             let ops = [Op::WriteZeroes, Op::Write(1), Op::COPY, Op::Write(1)];
@@ -84,9 +84,9 @@ impl Workload {
     /// Delays some of the traffic of a path, and between its daemon and the owner.
     fn disturb(&self, index: usize) {
         let Some(path) = self.current(index) else { return };
-        let (links, owner) = (&self.cluster.links, self.cluster.owners.get()[0]);
+        let links = self.cluster.links(path.daemon, self.cluster.lus[0].owner.get());
         let of_path = path.queues.iter().chain([&path.admin]).flat_map(|it| [&it.to_target, &it.to_host]);
-        let all = of_path.chain([&links[path.daemon][owner], &links[owner][path.daemon]]);
+        let all = of_path.chain(&links);
         all.filter(|_| self.cluster.sim.chance(300)).for_each(|link| hold(link, self.delay()));
     }
 
@@ -94,21 +94,19 @@ impl Workload {
         let (cluster, sim) = (&self.cluster, &self.cluster.sim);
         let index = self.preferred.get().unwrap_or_else(|| sim.index(PATHS));
         self.disturb(index);
-        lock(&cluster.disks[0]).next_delay = sim.chance(300).then(|| self.delay());
+        lock(&cluster.lus[0].disk).next_delay = sim.chance(300).then(|| Duration::from_millis(self.delay()));
         sleep_ms(sim.number(0..=60)).await;
         match sim.index(16) {
             0..=6 => self.current(index).into_iter().for_each(|path| self.give_up(path)),
             7 | 8 => self.preferred.set(sim.chance(700).then(|| sim.index(PATHS))),
             9 | 10 => cluster.daemons[index % DAEMONS].forwarding.break_all(false),
-            11 | 12 => cluster.hand_over(0, sim.index(DAEMONS), 0).await,
-            13 | 14 => cluster.fail_over(sim.index(DAEMONS), sim.number(50..=1000)).await,
+            11 | 12 => cluster.hand_over_in(0, sim.index(DAEMONS), 0).await,
+            13 | 14 => cluster.kill_and_restart(sim.index(DAEMONS), sim.number(50..=1000)).await,
             _ => {
                 let dead = self.active.take().expect("only this fault leaves no host active");
                 (0..PATHS).filter_map(|index| dead.current(index)).for_each(|path| self.give_up(path));
                 sleep_ms(HOST_FAILOVER_MS).await;
-                let mut access = cluster.access();
-                access.hosts.insert(dead.host + 1);
-                cluster.configure(&access, 0).await;
+                cluster.change_map(0, |map| map.hosts = dead.host + 2).await;
                 self.active.replace(Some(Multipath::new(cluster, dead.host + 1).into()));
             }
         }
@@ -116,8 +114,8 @@ impl Workload {
 }
 
 /// Returns the disks after one run, or a violation.
-fn disks_after(seed: u64, always_answers: bool) -> Result<[Disk; DISKS], String> {
-    simulate(seed, async |cluster: Rc<Cluster>| {
+fn disks_after(seed: u64, always_answers: bool) -> Result<Vec<Disk>, String> {
+    simulate(seed, async |cluster: Rc<Fabric>| {
         let workload = Rc::new(Workload {
             active: Some(Multipath::new(&cluster, 0).into()).into(),
             cluster,
@@ -138,19 +136,19 @@ fn disks_after(seed: u64, always_answers: bool) -> Result<[Disk; DISKS], String>
     })
 }
 
-/// Returns the stale changes of one run, or another violation.
-fn run(seed: u64, always_answers: bool) -> Result<Vec<Landing>, String> {
+/// Returns the first stale change of one run, or another violation.
+fn run(seed: u64, always_answers: bool) -> Result<Option<Step>, String> {
     Ok(disks_after(seed, always_answers)?[0].stale())
 }
 
 fn finds_stale_change(always_answers: bool) -> bool {
-    (0..SEARCH_SEEDS).any(|seed| run(seed, always_answers).is_ok_and(|stale| !stale.is_empty()))
+    (0..SEARCH_SEEDS).any(|seed| run(seed, always_answers).is_ok_and(|stale| stale.is_some()))
 }
 
 #[test]
 fn no_stale_change_reaches_the_disk_under_random_faults() {
     let errors = check_in_parallel(&seeds(SEEDS), |&seed| match run(seed, false) {
-        Ok(stale) => stale.first().map(|stale| format!("LUS_SIM_SEED={seed}: stale: {stale:?}")),
+        Ok(stale) => stale.map(|stale| format!("LUS_SIM_SEED={seed}: stale: {stale:?}")),
         Err(violation) => Some(violation),
     });
     assert!(errors.is_empty(), "{}", errors.join("\n"));
@@ -172,7 +170,7 @@ fn oracle_detects_stale_changes_without_the_check_of_the_writer_role() {
 #[test]
 fn same_seed_lands_the_same_changes_at_the_same_times() {
     for seed in seeds(SEEDS) {
-        let [first, second] = [(); 2].map(|()| format!("{:?}", disks_after(seed, false).unwrap()[0].log));
+        let [first, second] = [(); 2].map(|()| format!("{:?}", disks_after(seed, false).unwrap()[0].steps));
         assert!(first.len() > 1000 && first == second, "LUS_SIM_SEED={seed}");
     }
 }

@@ -6,12 +6,11 @@ use std::time::Duration;
 use lusd_scsi::UnitAttention;
 use tokio::time::timeout;
 
-use super::cluster::{Cluster, simulate};
 use super::command::{Command, Op, reservation, reserve};
-use super::disk::DISKS;
+use super::fabric::{Fabric, simulate};
 use super::host::Path;
 use super::{hold, sleep_ms};
-use crate::iscsi::network::Impairment;
+use crate::data_path::network::Impairment;
 use crate::sim::lock;
 
 /// A write to an extent that X and Y do not touch.
@@ -22,7 +21,7 @@ const ANY: &[[usize; 2]] = &[[0, 0], [0, 1], [1, 0], [1, 1], [1, 2]];
 const A_FORWARDS: &[[usize; 2]] = &[[1, 0], [1, 2]];
 
 struct Scene {
-    cluster: Rc<Cluster>,
+    cluster: Rc<Fabric>,
     a: Rc<Path>,
     b: Rc<Path>,
     x: Command,
@@ -42,7 +41,12 @@ impl Scene {
 
     /// Delays the traffic from daemon 1 to the owner.
     fn hold_forwarded(&self, ms: u64) {
-        hold(&self.cluster.links[1][0], ms);
+        hold(&self.cluster.links(1, 0)[0], ms);
+    }
+
+    /// Makes the next operation on the disk slow.
+    fn delay_disk(&self, ms: u64) {
+        lock(&self.cluster.lus[0].disk).next_delay = Some(Duration::from_millis(ms));
     }
 
     async fn fail_over(&self) {
@@ -63,14 +67,14 @@ fn check(daemons: &[[usize; 2]], scenario: impl AsyncFn(&Scene)) {
         ] {
             let (x, y) = (Command { op: ops[0], ..X }, Command { op: ops[1], number: 2, ..X });
             eprintln!("paths to the daemons {daemons:?}, X = {x:?}");
-            let disks = simulate(0, async |cluster: Rc<Cluster>| {
+            let disks = simulate(0, async |cluster: Rc<Fabric>| {
                 let a = Path::connect(&cluster, 0, daemons[0]).await.unwrap();
                 let b = Path::connect(&cluster, 0, daemons[1]).await.unwrap();
                 a.execute(&[OTHER]).await;
                 scenario(&Scene { cluster, a, b, x, y }).await;
             });
             let stale = disks.unwrap()[0].stale();
-            assert!(stale.is_empty(), "stale: {stale:?}");
+            assert!(stale.is_none(), "stale: {stale:?}");
         }
     }
 }
@@ -87,7 +91,7 @@ fn write_delayed_in_the_network_is_refused_after_another_controller_has_written(
 #[test]
 fn new_writer_waits_for_a_slow_write_of_the_previous_one() {
     check(ANY, async |scene| {
-        lock(&scene.cluster.disks[0]).next_delay = Some(500);
+        scene.delay_disk(500);
         scene.send_x().await;
         scene.fail_over().await;
     });
@@ -98,7 +102,7 @@ fn write_of_a_killed_forwarder_does_not_overtake_its_repetition() {
     for is_submitted in [false, true] {
         check(A_FORWARDS, async |scene| {
             if is_submitted {
-                lock(&scene.cluster.disks[0]).next_delay = Some(500);
+                scene.delay_disk(500);
             } else {
                 scene.hold_forwarded(500);
             }
@@ -116,7 +120,7 @@ fn answer_to_a_ping_from_before_the_vacancy_does_not_win_the_role() {
         hold(&scene.a.queues[0].to_target, 400);
         hold(&scene.a.admin.to_target, 500);
         // A move of the other disk is an event, and so a ping.
-        scene.cluster.hand_over(1, 2, 0).await;
+        scene.cluster.hand_over_in(1, 2, 0).await;
         scene.send_x().await;
         scene.fail_over().await;
     });
@@ -144,9 +148,9 @@ fn role_does_not_survive_a_move_of_the_lu_away_and_back() {
     check(ANY, async |scene| {
         hold(&scene.a.queues[0].to_target, 500);
         scene.send_x().await;
-        scene.cluster.hand_over(0, 2, 0).await;
+        scene.cluster.hand_over_in(0, 2, 0).await;
         scene.fail_over().await;
-        scene.cluster.hand_over(0, 0, 0).await;
+        scene.cluster.hand_over_in(0, 0, 0).await;
     });
 }
 
@@ -182,7 +186,7 @@ fn slower_controller_gets_turns_while_another_keeps_writing() {
     check(A_FORWARDS, async |scene| {
         scene.b.execute(&[OTHER]).await;
         let (duration, delay) = (Duration::from_secs(60), Duration::from_millis(15));
-        scene.cluster.links[1][0].impair(Impairment { duration, delay, ..Impairment::default() });
+        scene.cluster.links(1, 0)[0].impair(Impairment { duration, delay, ..Impairment::default() });
         let busy = async {
             loop {
                 drop(scene.b.send(0, OTHER));
@@ -258,12 +262,12 @@ fn write_in_a_lost_peer_session_does_not_overtake_its_repetition_on_another_queu
 fn forwarding_controller_survives_the_owners_death_and_only_a_plain_write_is_resent() {
     for successor in [1, 2] {
         check(&[[1, 2]], async |scene| {
-            lock(&scene.cluster.disks[0]).next_delay = Some(1000);
+            scene.delay_disk(1000);
             let first = scene.a.send(0, scene.x);
             sleep_ms(20).await;
             scene.cluster.kill(0);
             sleep_ms(500).await;
-            (0..DISKS).for_each(|disk| scene.cluster.take_over(disk, successor));
+            scene.cluster.declare_down(0, Some(successor)).await;
             // The steps of a copy are plain reads and writes.
             assert_eq!(first.await, [Op::Write(1), Op::COPY].contains(&scene.x.op));
             scene.a.execute(&[scene.x, scene.y]).await;
@@ -277,7 +281,7 @@ fn write_that_another_host_preempts_and_aborts_gets_a_status() {
         let rival = scene.connect(1, 0).await;
         scene.b.execute(&[Command { op: Op::ReplaceKey, ..X }]).await;
         rival.execute(&[Command { op: Op::ReplaceKey, number: 2, ..X }]).await;
-        lock(&scene.cluster.disks[0]).next_delay = Some(1000);
+        scene.delay_disk(1000);
         let write = scene.a.send(0, OTHER);
         sleep_ms(100).await;
         let fields = reservation::PREEMPT_AND_ABORT | reservation::WRITE_EXCLUSIVE_REGISTRANTS_ONLY;

@@ -1,22 +1,23 @@
-//! Two multipath hosts that record their commands in a history.
+//! Two multipath hosts that record their commands in a log.
 
-use std::cell::{Cell, RefCell};
+use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
 use tokio::task::{JoinHandle, spawn_local};
 
-use super::cluster::{Cluster, SHARDS};
 use super::command::{Command, Op, reserve, status};
-use super::history::{Attempt, History};
+use super::fabric::Fabric;
 use super::host::{Multipath, PATHS, Path};
 use super::sleep_ms;
+use crate::data_path::cluster::SHARDS;
+use crate::data_path::log::{End, Io, Log, Sent};
 use crate::sim::report;
 
 pub(super) struct World {
-    pub(super) cluster: Rc<Cluster>,
+    pub(super) cluster: Rc<Fabric>,
     pub(super) hosts: [Multipath; 2],
-    pub(super) history: RefCell<History>,
+    pub(super) log: Rc<Log>,
     /// The path that each host uses until a command fails there.
     pub(super) preferred: [Cell<usize>; 2],
     /// Whether a namespace ID has passed to another disk.
@@ -30,23 +31,40 @@ impl World {
         path: &Path,
         op: Op,
         disk: usize,
-        extent: u64,
+        extent: usize,
     ) -> Option<(u64, JoinHandle<Option<u16>>)> {
         let (nsid, sim) = (path.nsid(disk).filter(|_| !path.is_given_up())?, &self.cluster.sim);
-        let (index, queue) = (self.history.borrow().attempts.len(), sim.index(SHARDS));
-        let command = Command { op, disk, extent, number: index as u64 + 1 };
+        let (number, queue) = (self.log.next_number(), sim.index(SHARDS));
+        let command = Command { op, disk, extent, number };
         let responded = path.submit(queue, command);
-        let (sent, arrived) = (sim.now(), path.queues[queue].last_arrival.get());
-        let attempt = Attempt { host: path.host, nsid, command, sent, arrived, response: None };
-        self.history.borrow_mut().attempts.push(attempt);
-        let world = self.clone();
+        let (issued, arrived) = (sim.now(), path.queues[queue].last_arrival.get());
+        let (world, host, extents) = (self.clone(), path.host, command.place()..command.place() + 1);
         let task = spawn_local(async move {
-            let response = responded.await?;
-            let status = response.status;
-            world.history.borrow_mut().attempts[index].response = Some((world.cluster.sim.now(), response));
-            Some(status)
+            let response = responded.await;
+            let status = response.as_ref().map(|response| response.status);
+            let end = response.map_or(End::SessionLost, |response| match response.status {
+                status::SUCCESS => End::Good(response.data.into()),
+                status => End::NvmeError(status),
+            });
+            let io = if op == Op::Read { Io::Read(extents) } else { Io::Write(extents) };
+            let (session, lun, ended) = (host as u64, nsid as usize - 1, world.cluster.sim.now());
+            let sent = Sent {
+                number,
+                host,
+                session,
+                lun,
+                lu: disk,
+                io,
+                issued,
+                arrived,
+                accepted: arrived,
+                end,
+                ended,
+            };
+            world.log.commands.borrow_mut().push(sent);
+            status
         });
-        Some((command.number, task))
+        Some((number, task))
     }
 
     pub(super) fn change_path(&self, host: usize) {
@@ -57,7 +75,7 @@ impl World {
     pub(super) async fn path(&self, host: usize, disk: usize) -> Rc<Path> {
         loop {
             let path = self.hosts[host].path(self.preferred[host].get()).await;
-            match path.filter(|path| path.nsid(disk) == Some(self.cluster.access().nsids[disk])) {
+            match path.filter(|path| path.nsid(disk) == Some(self.cluster.nsid(disk))) {
                 Some(path) => return path,
                 None => sleep_ms(20).await,
             }
@@ -66,7 +84,7 @@ impl World {
     }
 
     /// Repeats a command of a host that has access until it succeeds. Returns the number of the last attempt.
-    pub(super) async fn execute(self: &Rc<Self>, host: usize, op: Op, disk: usize, extent: u64) -> u64 {
+    pub(super) async fn execute(self: &Rc<Self>, host: usize, op: Op, disk: usize, extent: usize) -> u64 {
         loop {
             let path = self.path(host, disk).await;
             let Some((number, task)) = self.issue(&path, op, disk, extent) else { continue };

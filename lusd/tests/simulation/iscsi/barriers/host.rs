@@ -7,11 +7,12 @@ use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
 
-use super::log::{End, Event, Log, Sent};
 use super::request::{Action, Request};
-use crate::iscsi::cluster::{Cluster, Revocation};
-use crate::iscsi::host::{PATIENT_TIMEOUT, TIMEOUT_MIN};
-use crate::iscsi::network::Link;
+use crate::data_path::TIMEOUT_MIN;
+use crate::data_path::cluster::{Cluster, Revocation};
+use crate::data_path::log::{End, Event, Log, Sent};
+use crate::data_path::network::Link;
+use crate::iscsi::host::PATIENT_TIMEOUT;
 use crate::iscsi::session::{Initiator, Response, Session, Submitted};
 use crate::sim::report;
 
@@ -143,7 +144,8 @@ impl Host {
             host: self.index,
             session: nexus.id,
             lu,
-            request: request.clone(),
+            lun,
+            io: request.io(),
             issued,
             arrived,
             accepted: connection.numbering.acknowledged(tag).unwrap_or(Duration::MAX),
@@ -196,7 +198,7 @@ impl Host {
         let (sim, map) = (&self.cluster.sim, self.cluster.map.borrow().clone());
         let find = |how: fn(usize) -> Revocation| {
             (0..map.luns.len())
-                .find(|lun| map.revoked[self.index] == Some(how(*lun)))
+                .find(|lun| map.revoked.contains(&(self.index, how(*lun))))
                 .map(|lun| map.luns[lun])
         };
         let (unmapped, read_only) =

@@ -11,10 +11,11 @@ use tokio::task::spawn_local;
 use tokio::time::sleep;
 
 use super::host::{Host, Path};
-use super::log::{End, Log};
 use super::request::{Action, Request};
-use crate::iscsi::cluster::{Cluster, HOSTS, Revocation};
-use crate::iscsi::disk::{EXTENT_BYTES, EXTENTS};
+use crate::data_path::Protocol;
+use crate::data_path::cluster::{Cluster, HOSTS, Revocation};
+use crate::data_path::disk::{EXTENT_BYTES, EXTENTS};
+use crate::data_path::log::{End, Log};
 use crate::iscsi::host::Op;
 use crate::iscsi::session::Initiator;
 use crate::sim::{Sim, lock};
@@ -176,7 +177,9 @@ pub(super) async fn run(
     log: Rc<Log>,
 ) -> (Rc<Cluster>, Vec<(Step, Observation)>) {
     let mut rng = Rng::with_seed(seed);
-    let cluster = Cluster::start(sim.clone(), &[OWNER, rng.choice([OWNER, THIRD]).unwrap()], LUNS).await;
+    let cluster =
+        Cluster::start(sim.clone(), Protocol::Iscsi, &[OWNER, rng.choice([OWNER, THIRD]).unwrap()], LUNS)
+            .await;
     let hosts = [(0, daemon), (1, rng.choice([OWNER, daemon]).unwrap())].map(|(index, daemon)| {
         let (immediate_data, initial_r2t) = (rng.bool(), rng.bool());
         let initiator = Initiator {
@@ -203,7 +206,7 @@ pub(super) async fn run(
         run.first_numbers.push(log.next_number());
         let mut observed = Observation::default();
         run.execute(&step, &mut observed).await;
-        let disks = cluster.lus.iter().map(|lu| lock(&lu.disk).numbers.map(|number| run.step_of(number)));
+        let disks = cluster.lus.iter().map(|lu| lock(&lu.disk).contents().map(|number| run.step_of(number)));
         seen.push((step, Observation { disks: disks.collect(), ..observed }));
     }
     for host in &run.hosts {
@@ -247,7 +250,9 @@ impl Run {
                 let nexus = self.hosts[host].nexus(0).await.expect("no script takes a host's login away");
                 seen.add(self.hosts[host].reset(&nexus, lun).await, false);
             }
-            Step::Revoke(how) => cluster.change_map(0, |map| map.revoked[0] = how).await,
+            Step::Revoke(how) => {
+                cluster.change_map(0, |map| map.revoked = Vec::from_iter(how.map(|how| (0, how)))).await
+            }
             Step::MoveAndReturn { lu } => {
                 let owner = cluster.lus[lu].owner.get();
                 for to in [if owner == OWNER { THIRD } else { OWNER }, owner] {

@@ -4,8 +4,9 @@ use std::ops::Range;
 
 use bytes::{BufMut, Bytes};
 
-use crate::iscsi::cluster::identity;
-use crate::iscsi::disk::{BLOCK_BYTES, EXTENT_BYTES};
+use crate::data_path::cluster::identity;
+use crate::data_path::disk::{BLOCK_BYTES, EXTENT_BYTES, source_lba};
+use crate::data_path::log::Io;
 use crate::iscsi::host::{Command, Op};
 
 /// The service actions of PERSISTENT RESERVE OUT. Reservations are Write Exclusive - Registrants Only.
@@ -44,6 +45,15 @@ pub(super) enum Request {
 type Encoded = (Vec<u8>, Bytes, usize);
 
 impl Request {
+    pub(super) fn io(&self) -> Io {
+        match self.clone() {
+            Self::Io(Op::Read, extents) => Io::Read(extents),
+            Self::Io(_, extents) => Io::Write(extents),
+            Self::Copy { from, to, extents } => Io::Copy { from, to, extents },
+            _ => Io::None,
+        }
+    }
+
     /// Encodes the request of `host`. A write or copy stores `number`. A preemption names the other host.
     pub(super) fn encode(&self, host: usize, number: u64) -> Encoded {
         const REPORT_BYTES: u8 = 255;
@@ -99,7 +109,7 @@ fn copy(lus: [usize; 2], number: u64, extents: Range<usize>) -> Encoded {
     }
     for extent in extents {
         list.put_slice(&[2, 0, 0, 24, 0, 0, 0, 1, 0, 0, 0, BLOCKS as u8]);
-        list.put_u64(number * BLOCKS);
+        list.put_u64(source_lba(lus[0], number));
         list.put_u64(extent as u64 * BLOCKS);
     }
     let mut cdb = vec![0x83, 0, 0, 0, 0, 0, 0, 0, 0, 0];

@@ -4,31 +4,23 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::sleep;
-
-use super::log::Log;
-use super::{oracle, paths, workload};
-use crate::iscsi::cluster::Cluster;
-use crate::iscsi::tests::{assert_same_traces, check_seeds, simulate};
+use super::{paths, workload};
+use crate::data_path::cluster::Cluster;
+use crate::data_path::log::Log;
+use crate::data_path::{Protocol, oracle, simulate};
+use crate::iscsi::tests::{assert_same_traces, check_seeds};
 use crate::oracle::{Kind, Violation};
-use crate::sim::{Sim, lock};
+use crate::sim::Sim;
 use crate::tests::env_number;
 
 const SEEDS: u64 = 80;
 const SCRIPTS: u64 = 10;
-/// By this time, a daemon has dropped the commands of a host that has left without closing its connection.
-const DROP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Checks a run that has ended. Returns its violations, those on the disks first.
 async fn judge(cluster: &Cluster, log: &Log) -> Vec<Violation> {
-    let (sim, deadline) = (&cluster.sim, cluster.sim.now() + DROP_TIMEOUT);
-    while cluster.leftover().is_some() && sim.now() < deadline {
-        sleep(Duration::from_millis(100)).await;
-    }
-    let leftover = cluster.leftover().map(|detail| Violation { kind: Kind::Leftover, at: sim.now(), detail });
-    cluster.shut_down().await;
-    let disks: Vec<_> = cluster.lus.iter().map(|lu| lock(&lu.disk).steps.clone()).collect();
-    oracle::check(log, &disks).into_iter().chain(sim.violation()).chain(leftover).collect()
+    cluster.check_leftovers(cluster.sim.now(), || None).await;
+    let disks = cluster.shut_down().await;
+    oracle::check(Protocol::Iscsi, log, &disks).into_iter().chain(cluster.sim.violation()).collect()
 }
 
 fn run(seed: u64, traced: bool) -> (Option<Violation>, Vec<String>) {

@@ -7,9 +7,10 @@ use tokio::time::sleep;
 
 use super::request::Request;
 use super::workload::{Aim, SURVIVOR, VICTIM, Workload};
-use crate::iscsi::disk::EXTENTS;
+use crate::data_path::cluster::bandwidth;
+use crate::data_path::disk::EXTENTS;
+use crate::data_path::network::{Impairment, Link};
 use crate::iscsi::host::Op;
-use crate::iscsi::network::{Impairment, Link};
 use crate::iscsi::workload::pick;
 use crate::sim::lock;
 
@@ -64,7 +65,7 @@ impl Workload {
     /// Makes the commands that the victim sends next wait, most of them for one to three seconds.
     pub(super) async fn arm(self: &Rc<Self>, wait: Wait, aim: Aim) {
         let (sim, cluster, lu) = (&self.sim, &self.cluster, self.lu(aim.lun));
-        let (time, rate) = (sim.ms(800..=pick(sim, &[2000, 2800, 5000])), 4096 << sim.index(3));
+        let (time, rate) = (sim.ms(800..=pick(sim, &[2000, 2800, 5000])), bandwidth(4096 << sim.index(3)));
         let path = &self.hosts[VICTIM].paths[aim.path];
         let (first, owner) =
             (path.daemon.unwrap_or_else(|| cluster.floating_portal().daemon), cluster.lus[lu].owner.get());
@@ -72,7 +73,7 @@ impl Workload {
         match wait {
             Wait::DiskLimit => cluster.limit(lu, rate),
             Wait::OtherDiskLimit => cluster.limit(self.lu(1 - aim.lun), rate),
-            Wait::HostLimit => cluster.change_map(0, |map| map.limits[VICTIM] = rate).await,
+            Wait::HostLimit => cluster.change_map(0, |map| map.limited = Some((VICTIM, rate))).await,
             Wait::WithheldData => {
                 path.current()
                     .iter()
@@ -154,9 +155,9 @@ impl Workload {
     }
 
     pub(super) async fn lift_limits(&self) {
-        (0..self.cluster.lus.len()).for_each(|lu| self.cluster.limit(lu, 0));
-        if self.cluster.map.borrow().limits[VICTIM] > 0 {
-            self.cluster.change_map(0, |map| map.limits[VICTIM] = 0).await;
+        (0..self.cluster.lus.len()).for_each(|lu| self.cluster.limit(lu, bandwidth(0)));
+        if self.cluster.map.borrow().limited.is_some() {
+            self.cluster.change_map(0, |map| map.limited = None).await;
         }
     }
 }

@@ -13,13 +13,14 @@ use tokio::task::{JoinHandle, spawn_local};
 use tokio::time::sleep;
 
 use super::host::{Host, Path};
-use super::log::{Event, Log, Snapshot};
 use super::request::{Action, Request};
 use super::waits::Wait;
-use crate::iscsi::cluster::{Cluster, DAEMONS, HOSTS, Revocation};
-use crate::iscsi::disk::EXTENTS;
-use crate::iscsi::host::{Op, TIMEOUT_MIN};
-use crate::iscsi::network::Impairment;
+use crate::data_path::cluster::{Cluster, DAEMONS, HOSTS, Revocation};
+use crate::data_path::disk::EXTENTS;
+use crate::data_path::log::{Event, Log, Snapshot};
+use crate::data_path::network::Impairment;
+use crate::data_path::{Protocol, TIMEOUT_MIN};
+use crate::iscsi::host::Op;
 use crate::iscsi::session::Initiator;
 use crate::iscsi::workload::pick;
 use crate::sim::{Sim, lock};
@@ -51,7 +52,7 @@ pub(super) struct Workload {
 /// Runs a cluster, and returns it when no host has a command any more.
 pub(super) async fn run(sim: Arc<Sim>, log: Rc<Log>) -> Rc<Cluster> {
     let owners = [0, sim.index(2), sim.index(DAEMONS)];
-    let cluster = Cluster::start(sim.clone(), &owners, LUNS).await;
+    let cluster = Cluster::start(sim.clone(), Protocol::Iscsi, &owners, LUNS).await;
     cluster.records.latency.set(sim.ms(1..=pick(&sim, &[5, 5, 300])));
     let has_floating_portal = sim.chance(250);
     if has_floating_portal {
@@ -285,7 +286,8 @@ impl Workload {
             false => survivor.send(nexus, aim.lun, &request(Action::Preempt)).await,
         };
         let is_excluded = survivor.retry(0, attempt).await.is_some() && is_reserved;
-        let exclusion = is_excluded.then(|| self.completed(Event::Reservation { host: VICTIM }, lus));
+        let exclusion =
+            is_excluded.then(|| self.log.completed(Event::Reservation { host: VICTIM }, lus, sim.now()));
         self.use_blocks(aim).await;
         exclusion.into_iter().for_each(|exclusion| self.log.lift(exclusion, sim.now()));
         if sim.chance(500) {
@@ -297,19 +299,13 @@ impl Workload {
         survivor.insist(0, aim.lun, request(Action::Clear)).await;
     }
 
-    /// Records a barrier that has just been reported complete, and ends no command.
-    fn completed(&self, event: Event, lus: Vec<usize>) -> usize {
-        let barrier = self.log.begin(event, lus, self.sim.now());
-        self.log.complete(barrier, self.sim.now());
-        barrier
-    }
-
     /// The survivor holds a RESERVE (6) for a while.
     async fn reserve(self: &Rc<Self>, aim: Aim) {
         let survivor = &self.hosts[SURVIVOR];
         self.make_commands_wait(aim).await;
         let Some(nexus) = survivor.insist(0, aim.lun, Request::Reserve6).await else { return };
-        let exclusion = self.completed(Event::Reservation { host: VICTIM }, vec![self.lu(aim.lun)]);
+        let exclusion =
+            self.log.completed(Event::Reservation { host: VICTIM }, vec![self.lu(aim.lun)], self.sim.now());
         self.use_blocks(aim).await;
         sleep(self.sim.ms(0..=2000)).await;
         let lifted = self.sim.now();
@@ -338,14 +334,14 @@ impl Workload {
         self.make_commands_wait(aim).await;
         self.cross_barrier(aim);
         let barrier = self.log.begin(Event::Revocation { host: VICTIM, how }, lus, sim.now());
-        self.cluster.change_map(self.map_delay_ms(), |map| map.revoked[VICTIM] = Some(how)).await;
+        self.cluster.change_map(self.map_delay_ms(), |map| map.revoked.push((VICTIM, how))).await;
         self.log.complete(barrier, sim.now());
         if sim.chance(600) {
             self.cross_barrier(aim);
             self.use_blocks(aim).await;
         }
         self.log.lift(barrier, sim.now());
-        self.cluster.change_map(self.map_delay_ms(), |map| map.revoked[VICTIM] = None).await;
+        self.cluster.change_map(self.map_delay_ms(), |map| map.revoked.clear()).await;
         self.hosts[VICTIM].insist(aim.path, lun, Request::TestUnitReady).await;
     }
 
@@ -378,13 +374,12 @@ impl Workload {
         }
         let (old, lun) = (self.lu(aim.lun), aim.lun);
         let new = (0..=LUNS).find(|lu| !self.cluster.map.borrow().luns.contains(lu)).unwrap();
+        let unmapped = [VICTIM, SURVIVOR].map(|host| (host, Revocation::Unmap { lun }));
         let barrier = self.log.begin(Event::Remap, vec![old], sim.now());
-        self.cluster
-            .change_map(self.map_delay_ms(), |map| map.revoked = [Some(Revocation::Unmap { lun }); HOSTS])
-            .await;
+        self.cluster.change_map(self.map_delay_ms(), |map| map.revoked = unmapped.into()).await;
         self.log.complete(barrier, sim.now());
         self.cluster
-            .change_map(self.map_delay_ms(), |map| (map.luns[lun], map.revoked) = (new, [None; HOSTS]))
+            .change_map(self.map_delay_ms(), |map| (map.luns[lun], map.revoked) = (new, Vec::new()))
             .await;
         // A use of the new disk would make the old writes late.
         if sim.chance(300) {

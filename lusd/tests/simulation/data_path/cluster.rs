@@ -21,25 +21,34 @@ use lusd_block::stale::limits::{IDLE_PING_DELAY, STALL_BOUND};
 use lusd_completion::CompletionQueue;
 use lusd_iscsi_tcp::connection::serve_stream;
 use lusd_iscsi_tcp::service::{IscsiLimits, IscsiService};
+use lusd_nvme_tcp::service::{self as nvme, NvmeLimits, NvmeService};
 use lusd_scsi::{AccessState, Identity, LogicalUnit, LogicalUnitConfig};
 use lusd_tasks::forward::ForwardingPeer;
 use lusd_tasks::registry::Sessions;
 use lusd_tasks::service::{BufferLimits, TaskService};
-use lusd_tcp::stream::Stream;
+use tokio::time::sleep;
 use uuid::Uuid;
 
-pub(super) use self::map::{Map, Revocation};
+pub(crate) use self::map::{Map, Revocation};
 use self::placement::Lu;
 use self::records::Records;
 use self::router::{Router, open_peer_session};
-use super::network::{self, Link, Socket};
+use super::Protocol;
+use super::disk::Disk;
+use super::network::{self, Link, Socket, Sockets};
 use super::thread::Thread;
-use crate::sim::Sim;
+use crate::sim::{Sim, lock, report};
 
-pub(super) const TARGET: &str = "iqn.2026-11.io.lus:simulation";
-pub(super) const DAEMONS: usize = 3;
-pub(super) const HOSTS: usize = 2;
-const SHARDS: usize = 2;
+pub(crate) const TARGET: &str = "iqn.2026-11.io.lus:simulation";
+pub(crate) const SUBSYSTEM: &str = "nqn.2026-11.io.lus:simulation";
+pub(crate) const DAEMONS: usize = 3;
+pub(crate) const HOSTS: usize = 2;
+pub(crate) const SHARDS: usize = 2;
+/// The lowest limits that the options permit, so that the writes of an NVMe host can reach them.
+const NVME_BUFFERS: BufferLimits = BufferLimits { total: 8 << 20, connection: 8 << 20 };
+/// Linux times a command out after this time. By then, a daemon has also dropped the commands of a host that has left
+/// without closing its connection.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 const OWN_IP: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 const FLOATING_IP: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 2));
 
@@ -52,21 +61,25 @@ fn running() -> Rc<Cluster> {
     CLUSTER.with_borrow(Weak::upgrade).expect("a cluster is running")
 }
 
-pub(super) fn host_name(host: usize) -> String {
+pub(crate) fn host_name(host: usize) -> String {
     format!("iqn.2026-11.io.lus:host{host}")
 }
 
-fn lu_id(lu: usize) -> LuId {
+pub(crate) fn host_nqn(host: usize) -> String {
+    format!("nqn.2026-11.io.lus:host{host}")
+}
+
+pub(crate) fn lu_id(lu: usize) -> LuId {
     LuId(Uuid::from_u128(7 + lu as u128))
 }
 
-pub(super) fn identity(lu: usize) -> Identity {
+pub(crate) fn identity(lu: usize) -> Identity {
     Identity::new(lu_id(lu).0.into_bytes())
 }
 
 /// Returns a limit of `bytes` per second, or no limit for 0. The power of two selects the kind of limit, so that all
 /// daemons agree on it: for all I/O, for writes alone, or for each direction.
-fn bandwidth(bytes: u64) -> Limits {
+pub(crate) fn bandwidth(bytes: u64) -> Limits {
     let (rate, none) = (bytes.try_into().ok(), Limits::default());
     match bytes.trailing_zeros() % 3 {
         1 => Limits { bandwidth: rate, ..none },
@@ -75,20 +88,28 @@ fn bandwidth(bytes: u64) -> Limits {
     }
 }
 
-struct Daemon {
-    service: Arc<IscsiService>,
+pub(crate) struct Daemon {
+    tasks: Arc<TaskService>,
+    /// Also serves the sessions of other daemons.
+    iscsi: Arc<IscsiService>,
+    nvme: Arc<NvmeService>,
     shards: [(Rc<Shard>, Rc<Thread>); SHARDS],
-    units: Vec<Arc<Unit>>,
+    pub(crate) units: Vec<Arc<Unit>>,
+    accepted: Sockets,
+    /// The sockets through which the daemon forwards commands.
+    pub(crate) forwarding: Sockets,
+    is_killed: Cell<bool>,
     is_up: Cell<bool>,
     /// The map that the daemon has applied.
     map: RefCell<Map>,
 }
 
 impl Daemon {
-    fn start(index: usize, lus: usize) -> Self {
+    fn start(index: usize, protocol: Protocol, lus: usize) -> Self {
+        let buffers = if protocol == Protocol::Nvme { NVME_BUFFERS } else { BufferLimits::default() };
         let sessions = Arc::<Sessions>::default();
         let block = BlockService::new(SHARDS, STALL_BOUND, Arc::default(), sessions.clone());
-        let tasks = TaskService::new(block.clone(), sessions, BufferLimits::default(), open_peer_session);
+        let tasks = TaskService::new(block.clone(), sessions, buffers, open_peer_session);
         let unit = |lu| {
             let scsi = LogicalUnit::new(LogicalUnitConfig::new(identity(lu), 1 << 30), AccessState::Standby);
             Unit::new(lu_id(lu), format!("disk{lu}"), scsi.unwrap(), SHARDS)
@@ -102,30 +123,41 @@ impl Daemon {
         });
         let protocol = Arc::new(lusd_iscsi::Config { max_connections: 2, ..Default::default() });
         let limits = IscsiLimits { idle_ping_delay: IDLE_PING_DELAY, protocol, ..IscsiLimits::default() };
-        let (service, units) = (IscsiService::new(tasks, limits), (0..lus).map(unit).collect());
-        Self { service, shards, units, is_up: Cell::new(true), map: RefCell::default() }
+        Self {
+            iscsi: IscsiService::new(tasks.clone(), limits),
+            nvme: NvmeService::new(tasks.clone(), NvmeLimits::default()),
+            tasks,
+            shards,
+            units: (0..lus).map(unit).collect(),
+            accepted: Sockets::default(),
+            forwarding: Sockets::default(),
+            is_killed: Cell::new(false),
+            is_up: Cell::new(true),
+            map: RefCell::default(),
+        }
     }
 
     fn block(&self) -> &Arc<BlockService> {
-        &self.service.tasks.block
+        &self.tasks.block
     }
 }
 
 /// Where a connection ends. A simulated connection cannot move to the shard of its session.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Portal {
-    pub(super) daemon: usize,
+pub(crate) struct Portal {
+    pub(crate) daemon: usize,
     shard: usize,
     ip: IpAddr,
 }
 
-pub(super) struct Cluster {
-    pub(super) sim: Arc<Sim>,
-    pub(super) lus: Vec<Lu>,
+pub(crate) struct Cluster {
+    pub(crate) sim: Arc<Sim>,
+    pub(crate) lus: Vec<Lu>,
     /// The newest map.
-    pub(super) map: RefCell<Map>,
-    pub(super) records: Records,
-    daemons: [Daemon; DAEMONS],
+    pub(crate) map: RefCell<Map>,
+    pub(crate) records: Records,
+    protocol: Protocol,
+    pub(crate) daemons: [Daemon; DAEMONS],
     links: [[Rc<Link>; DAEMONS]; DAEMONS],
     /// Held during a change of owner, and during a snapshot.
     placement: tokio::sync::Mutex<()>,
@@ -133,13 +165,14 @@ pub(super) struct Cluster {
 
 impl Cluster {
     /// Starts a cluster with one LU for each of `owners`. All hosts have the first `luns` LUs.
-    pub(super) async fn start(sim: Arc<Sim>, owners: &[usize], luns: usize) -> Rc<Self> {
+    pub(crate) async fn start(sim: Arc<Sim>, protocol: Protocol, owners: &[usize], luns: usize) -> Rc<Self> {
         let cluster = Rc::new(Self {
             sim,
+            protocol,
             lus: owners.iter().map(|_| Lu::default()).collect(),
             map: Map::new(luns).into(),
             records: Records::default(),
-            daemons: std::array::from_fn(|index| Daemon::start(index, owners.len())),
+            daemons: std::array::from_fn(|index| Daemon::start(index, protocol, owners.len())),
             links: Default::default(),
             placement: Default::default(),
         });
@@ -152,37 +185,45 @@ impl Cluster {
     }
 
     /// Returns a daemon's own portal, on a random shard.
-    pub(super) fn portal(&self, daemon: usize) -> Portal {
+    pub(crate) fn portal(&self, daemon: usize) -> Portal {
         Portal { daemon, shard: self.sim.index(SHARDS), ip: OWN_IP }
     }
 
-    pub(super) fn floating_portal(&self) -> Portal {
+    pub(crate) fn floating_portal(&self) -> Portal {
         let (holder, _) = self.map.borrow().floating.expect("the map has a floating portal");
         Portal { ip: FLOATING_IP, ..self.portal(holder) }
     }
 
-    /// Connects to a portal. The first link leads there, and the second back.
-    pub(super) fn connect(&self, to: Portal, links: [Rc<Link>; 2], via: Option<ForwardingPeer>) -> Socket {
+    /// Connects to an iSCSI portal. The first link leads there, and the second back.
+    pub(crate) fn connect(&self, to: Portal, links: [Rc<Link>; 2], via: Option<ForwardingPeer>) -> Socket {
         let ([near, mut far], daemon) = (network::connect(links), &self.daemons[to.daemon]);
         far.local_ip = to.ip;
         let (shard, thread) = daemon.shards[to.shard].clone();
-        let (service, stream) = (daemon.service.clone(), Stream::Simulated(Box::new(far)));
+        let (service, stream) = (daemon.iscsi.clone(), daemon.accepted.add(far));
         thread.spawn(async move { serve_stream(&shard, service, stream, None, via).await });
         near
     }
 
+    /// Connects to the NVMe port of a daemon, unless the daemon has been killed.
+    pub(crate) fn connect_nvme(&self, daemon: usize, shard: usize, links: [Rc<Link>; 2]) -> Option<Socket> {
+        let daemon = Some(&self.daemons[daemon]).filter(|daemon| !daemon.is_killed.get())?;
+        let ([near, far], (shard, thread)) = (network::connect(links), daemon.shards[shard].clone());
+        thread.spawn(nvme::serve_stream(shard, daemon.nvme.clone(), daemon.accepted.add(far), None));
+        Some(near)
+    }
+
     /// Returns the link from one daemon to another, and the link back.
-    pub(super) fn links(&self, from: usize, to: usize) -> [Rc<Link>; 2] {
+    pub(crate) fn links(&self, from: usize, to: usize) -> [Rc<Link>; 2] {
         [self.links[from][to].clone(), self.links[to][from].clone()]
     }
 
-    /// Limits an LU to `bytes` per second, or lifts its limit for 0. Handovers may then take seconds too.
-    pub(super) fn limit(&self, lu: usize, bytes: u64) {
-        self.daemons.iter().for_each(|daemon| daemon.units[lu].set_limits(bandwidth(bytes)));
+    /// Sets the QoS limits of an LU. Under a limit, handovers may take seconds too.
+    pub(crate) fn limit(&self, lu: usize, limits: Limits) {
+        self.daemons.iter().for_each(|daemon| daemon.units[lu].set_limits(limits));
     }
 
     /// Stalls one shard of a daemon.
-    pub(super) fn stall(&self, daemon: usize, time: Duration) {
+    pub(crate) fn stall(&self, daemon: usize, time: Duration) {
         let shard = self.sim.index(SHARDS);
         self.sim.note(|| format!("daemon {daemon}: shard {shard} stalls for {time:?}"));
         self.daemons[daemon].shards[shard].1.stall(time);
@@ -190,8 +231,8 @@ impl Cluster {
 
     /// Takes a daemon's buffer memory, as the commands of other hosts would. Unless `is_total`, memory for unsolicited
     /// data remains.
-    pub(super) fn exhaust_memory(&self, daemon: usize, is_total: bool) -> Vec<Charge> {
-        let (tasks, mut charges) = (&self.daemons[daemon].service.tasks, Vec::new());
+    pub(crate) fn exhaust_memory(&self, daemon: usize, is_total: bool) -> Vec<Charge> {
+        let (tasks, mut charges) = (&self.daemons[daemon].tasks, Vec::new());
         for pool in [&tasks.memory, &tasks.peer_memory] {
             let share = ConnectionMemory::new(pool.clone(), usize::MAX).of(None).clone();
             let take =
@@ -202,10 +243,25 @@ impl Cluster {
         charges
     }
 
+    /// Returns how often a writer role has been vacant.
+    pub(crate) fn vacancies(&self) -> u64 {
+        self.daemons.iter().map(|daemon| daemon.tasks.writers.vacancies()).sum()
+    }
+
+    /// Waits until neither the daemons nor the hosts have anything left of a workload that has `ended`.
+    pub(crate) async fn check_leftovers(&self, ended: Duration, of_hosts: impl Fn() -> Option<String>) {
+        while let Some(leftover) = of_hosts().or_else(|| self.leftover()) {
+            if self.sim.now() >= ended + COMMAND_TIMEOUT {
+                return report!(self.sim, Leftover, "after the run, {leftover}");
+            }
+            sleep(Duration::from_millis(100)).await;
+        }
+    }
+
     /// Describes a buffer, operation or range lock that a daemon still has.
-    pub(super) fn leftover(&self) -> Option<String> {
-        for (index, daemon) in self.daemons.iter().enumerate() {
-            let bytes = daemon.service.tasks.memory.used() + daemon.service.tasks.peer_memory.used();
+    fn leftover(&self) -> Option<String> {
+        for (index, daemon) in self.daemons.iter().enumerate().filter(|(_, it)| !it.is_killed.get()) {
+            let bytes = daemon.tasks.memory.used() + daemon.tasks.peer_memory.used();
             if bytes > 0 {
                 return Some(format!("daemon {index} holds {bytes} bytes of buffers"));
             }
@@ -213,7 +269,8 @@ impl Cluster {
                 if gate.in_flight() > 0 {
                     return Some(format!("daemon {index} has operations on {name}: {gate:?}"));
                 }
-                match gate.enter_on(0, &[ALL_BLOCKS], &Arc::default(), &daemon.block().stall_detector) {
+                match gate.enter_exclusive(0, &[ALL_BLOCKS], &Arc::default(), &daemon.block().stall_detector)
+                {
                     Ok(permit) => drop(gate.leave(permit)),
                     Err(_) if !gate.is_serving() => {}
                     Err(_) => return Some(format!("daemon {index} keeps blocks of {name} locked")),
@@ -223,14 +280,15 @@ impl Cluster {
         None
     }
 
-    /// Ends all connections, and waits for the I/O in flight.
-    pub(super) async fn shut_down(&self) {
+    /// Ends all connections, waits for the I/O in flight, and returns the disks.
+    pub(crate) async fn shut_down(&self) -> Vec<Disk> {
         self.daemons.iter().for_each(|daemon| daemon.block().set_isolated(true));
         for daemon in &self.daemons {
             for unit in &daemon.units {
                 unit.stop(AccessState::Standby).await;
             }
-            daemon.service.tasks.sessions.all_sockets_closed().await;
+            daemon.tasks.sessions.all_sockets_closed().await;
         }
+        self.lus.iter().map(|lu| std::mem::take(&mut *lock(&lu.disk))).collect()
     }
 }

@@ -4,15 +4,16 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use lus_map::Epoch;
+use lus_map::{Epoch, Limits};
 use lusd_block::qos::Throttle;
 use lusd_scsi::{Lun, PortGroup, PortGroups};
-use lusd_tasks::view::{FloatingPortal, Portal, TargetView, View};
+use lusd_tasks::view::{FloatingPortal, NamespaceView, Portal, SubsystemView, TargetView, View};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use super::router::{group_tag, key};
-use super::{Cluster, DAEMONS, FLOATING_IP, HOSTS, TARGET, bandwidth, host_name};
+use super::{Cluster, DAEMONS, FLOATING_IP, HOSTS, SUBSYSTEM, TARGET, host_name, host_nqn, lu_id};
+use crate::data_path::Protocol;
 
 const FLOATING_TAG: u16 = 100;
 /// A network that contains neither a host nor a portal.
@@ -31,19 +32,21 @@ pub(crate) enum Revocation {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Map {
     epoch: Epoch,
-    /// The LU at each LUN.
+    /// The LU at each LUN. A namespace ID is the LUN plus 1.
     pub(crate) luns: Vec<usize>,
-    /// By host.
-    pub(crate) revoked: [Option<Revocation>; HOSTS],
-    /// By host, in bytes per second. 0 is no limit.
-    pub(crate) limits: [u64; HOSTS],
+    /// The number of hosts.
+    pub(crate) hosts: usize,
+    /// Each with its host.
+    pub(crate) revoked: Vec<(usize, Revocation)>,
+    /// The host that has QoS limits.
+    pub(crate) limited: Option<(usize, Limits)>,
     /// The holder of the floating portal, and the epoch of that placement.
     pub(crate) floating: Option<(usize, Epoch)>,
 }
 
 impl Map {
     pub(super) fn new(luns: usize) -> Self {
-        Self { epoch: Epoch(1), luns: (0..luns).collect(), ..Self::default() }
+        Self { epoch: Epoch(1), luns: (0..luns).collect(), hosts: HOSTS, ..Self::default() }
     }
 
     pub(crate) fn place_portal(&mut self, holder: usize) {
@@ -60,6 +63,11 @@ impl Cluster {
         self.sim.note(|| format!("{map:?}"));
     }
 
+    /// Returns the namespace ID of an LU in the newest map.
+    pub(crate) fn nsid(&self, lu: usize) -> u32 {
+        self.map.borrow().luns.iter().position(|it| *it == lu).expect("the LU is mapped") as u32 + 1
+    }
+
     /// Changes the map, and waits until every daemon has acknowledged the change. Each hears of it within `delay_ms`.
     pub(crate) async fn change_map(self: &Rc<Self>, delay_ms: u64, change: impl FnOnce(&mut Map)) {
         self.commit(change);
@@ -74,7 +82,7 @@ impl Cluster {
         sleep(delay).await;
         self.apply_map(index);
         let daemon = &self.daemons[index];
-        daemon.service.tasks.until_view_enforced().await;
+        daemon.tasks.until_view_enforced().await;
         for unit in &daemon.units {
             daemon.block().lock_in_flight_ranges(unit).await;
         }
@@ -88,44 +96,59 @@ impl Cluster {
         }
         self.sim.note(|| format!("daemon {index} applies epoch {}", map.epoch));
         (0..self.lus.len()).for_each(|lu| self.set_port_groups(index, lu));
+        self.publish_view(index);
+        if let Some((_, since)) = map.floating {
+            drop(daemon.tasks.sessions.ports.raise(FLOATING_TAG, since));
+        }
+    }
+
+    pub(super) fn publish_view(&self, index: usize) {
+        let (daemon, map) = (&self.daemons[index], self.daemons[index].map.borrow());
+        let name = if self.protocol == Protocol::Nvme { SUBSYSTEM } else { TARGET };
         let floating = map.floating.map(|(holder, since)| FloatingPortal {
             portal: Portal { address: (FLOATING_IP, 3260).into(), group_tag: FLOATING_TAG },
             held_since: (holder == index).then_some(since),
         });
-        daemon.service.tasks.publish(View {
-            targets: [(TARGET.into(), self.target_view(index, &map))].into(),
+        daemon.tasks.publish(View {
+            targets: [(name.into(), self.target_view(index, &map))].into(),
             floating: floating.into_iter().collect(),
             group_tag: group_tag(index),
             up_from: key(index).up_from,
             ..View::default()
         });
-        if let Some((_, since)) = map.floating {
-            drop(daemon.service.tasks.sessions.ports.raise(FLOATING_TAG, since));
-        }
     }
 
     fn target_view(&self, index: usize, map: &Map) -> TargetView {
         let (daemon, mut target) = (&self.daemons[index], TargetView::default());
-        let (before, number) = (daemon.service.tasks.view(), |lun| Lun::new(lun as u16).unwrap());
-        for (host, name) in (0..HOSTS).map(|host| (host, host_name(host))) {
+        let (before, is_nvme) = (daemon.tasks.view(), self.protocol == Protocol::Nvme);
+        let number = |lun| Lun::new(lun as u16 + u16::from(is_nvme)).unwrap();
+        if is_nvme {
+            let namespace = |lu| NamespaceView {
+                uuid: lu_id(lu).0.into_bytes(),
+                ana_group: group_tag(self.lus[lu].owner.get()),
+            };
+            let namespaces =
+                map.luns.iter().enumerate().map(|(lun, lu)| (number(lun), namespace(*lu))).collect();
+            target.subsystem = Some(SubsystemView { namespaces, has_copy: true, ..SubsystemView::default() });
+        }
+        for host in (0..map.hosts).filter(|host| !map.revoked.contains(&(*host, Revocation::HostRemoved))) {
+            let name = if is_nvme { host_nqn(host) } else { host_name(host) };
             let luns = map.luns.iter().enumerate().map(|(lun, lu)| (number(lun), daemon.units[*lu].clone()));
             let luns = target.host_luns.entry(name.clone()).or_insert(luns.collect());
             let elsewhere = || vec![OTHER_NETWORK.parse().unwrap()];
-            match map.revoked[host] {
-                None => {}
-                Some(Revocation::Unmap { lun }) => drop(luns.remove(&number(lun))),
-                Some(Revocation::ReadOnly { lun }) => {
-                    drop(target.read_only.insert(name.clone(), [number(lun)].into()))
-                }
-                Some(Revocation::AddressRule) => drop(target.host_allow.insert(name.clone(), elsewhere())),
-                Some(Revocation::PortalRule) => drop(target.portals.insert(name.clone(), elsewhere())),
-                Some(Revocation::HostRemoved) => {
-                    target.host_luns.remove(&name);
-                    continue;
+            for (_, how) in map.revoked.iter().filter(|(of, _)| *of == host) {
+                match *how {
+                    Revocation::Unmap { lun } => drop(luns.remove(&number(lun))),
+                    Revocation::ReadOnly { lun } => {
+                        drop(target.read_only.insert(name.clone(), [number(lun)].into()))
+                    }
+                    Revocation::AddressRule => drop(target.host_allow.insert(name.clone(), elsewhere())),
+                    Revocation::PortalRule => drop(target.portals.insert(name.clone(), elsewhere())),
+                    Revocation::HostRemoved => unreachable!("the host was skipped"),
                 }
             }
-            let limits = bandwidth(map.limits[host]);
-            let kept = before.targets.get(TARGET).and_then(|before| before.throttles.get(&name));
+            let limits = map.limited.filter(|(of, _)| *of == host).unwrap_or_default().1;
+            let kept = before.targets.values().find_map(|before| before.throttles.get(&name));
             let kept = kept.filter(|throttle| throttle.limits() == limits).cloned();
             if let Some(throttle) = kept.or_else(|| Throttle::new(limits).map(Arc::new)) {
                 target.throttles.insert(name.clone(), throttle);

@@ -11,7 +11,7 @@ use std::time::Duration;
 use super::disk::EXTENTS;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Outcome {
+pub(crate) enum Outcome {
     Written,
     /// The number in each extent.
     Read(Vec<u64>),
@@ -21,19 +21,19 @@ pub(super) enum Outcome {
 }
 
 #[derive(Clone, Debug)]
-pub(super) struct Entry {
+pub(crate) struct Entry {
     /// Rises in the order of issue. The disk initially holds 0.
-    pub(super) number: u64,
-    pub(super) host: usize,
-    pub(super) session: u64,
-    pub(super) is_ordered: bool,
-    pub(super) extents: Range<usize>,
-    pub(super) outcome: Outcome,
-    pub(super) issued: Duration,
+    pub(crate) number: u64,
+    pub(crate) host: usize,
+    pub(crate) session: u64,
+    pub(crate) is_ordered: bool,
+    pub(crate) extents: Range<usize>,
+    pub(crate) outcome: Outcome,
+    pub(crate) issued: Duration,
     /// The command precedes all that its host issues from this time on.
-    pub(super) ended: Duration,
+    pub(crate) ended: Duration,
     /// The same for other hosts.
-    pub(super) ended_for_others: Duration,
+    pub(crate) ended_for_others: Duration,
 }
 
 impl Entry {
@@ -45,7 +45,7 @@ impl Entry {
 }
 
 /// Returns the reason why no order explains `history`, if so.
-pub(super) fn check(history: &[Entry]) -> Result<(), String> {
+pub(crate) fn check(history: &[Entry]) -> Result<(), String> {
     (0..EXTENTS)
         .try_for_each(|extent| check_extent(history, extent).map_err(|why| format!("extent {extent}: {why}")))
 }

@@ -5,10 +5,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use lus_map::LuRecord;
+use lus_map::record::Barriers;
 use lus_map_store::memory::Memory;
 use lus_map_store::{Boxed, NotifyReply, ObjectWatch, Objects, Read, ReadReply, RecordStore, Write};
+use lusd_block::lu::Unit;
+use lusd_block::reserve::{ReservationStore, StoreOutcome};
 use lusd_ceph::Error;
+use lusd_control::owner::reservations::RecordReservationStore;
+use lusd_scsi::{Nexus, Reservations};
 use tokio::time::sleep;
+
+use super::lu_id;
+use crate::data_path::disk::{Image, KEY_EXTENT, Step};
+use crate::sim::lock;
 
 #[derive(Default)]
 pub(crate) struct Records {
@@ -18,6 +28,10 @@ pub(crate) struct Records {
 }
 
 impl Records {
+    pub(crate) async fn read(&self, lu: usize) -> LuRecord {
+        self.immediate().read(&lu_id(lu)).await.unwrap().expect("the LU has had an owner")
+    }
+
     pub(super) fn immediate(&self) -> RecordStore {
         RecordStore::new(Arc::new(self.pool.clone()))
     }
@@ -71,5 +85,41 @@ impl Objects for Delayed {
         timeout: Duration,
     ) -> Boxed<'a, Result<NotifyReply, Error>> {
         self.pool.notify(object, payload, timeout)
+    }
+}
+
+/// Logs each new reservation key as a change of the disk, and delays the reply as for a write. The key of an NVMe host is
+/// the number of the command that registers it.
+pub(super) struct KeyLog<'a>(pub(super) &'a mut RecordReservationStore, pub(super) &'a Image);
+
+impl ReservationStore for KeyLog<'_> {
+    fn confirm(&mut self) -> Boxed<'_, StoreOutcome> {
+        self.0.confirm()
+    }
+
+    fn write<'a>(&'a mut self, next: &'a Reservations, barriers: Barriers) -> Boxed<'a, StoreOutcome> {
+        Box::pin(async move {
+            let Self(store, image) = self;
+            let keys = |store: &RecordReservationStore| {
+                Vec::from_iter(store.known.registrations.iter().map(|it| it.key))
+            };
+            let (before, started) = (keys(store), image.sim.now());
+            let outcome = store.write(next, barriers).await;
+            for number in keys(store).into_iter().filter(|key| !before.contains(key)) {
+                let written = KEY_EXTENT..KEY_EXTENT + 1;
+                image.land(Step { number, written, prepared: started, started, landed: image.sim.now() });
+            }
+            let delay = lock(&image.disk).next_delay.take().unwrap_or_else(|| image.sim.ms(1..=8));
+            sleep(delay).await;
+            outcome
+        })
+    }
+
+    fn write_holder<'a>(&'a mut self, _: Option<&'a Nexus>) -> Boxed<'a, StoreOutcome> {
+        unreachable!("NVMe has no RESERVE (6)")
+    }
+
+    fn sync<'a>(&'a mut self, _: &'a Unit) -> Boxed<'a, StoreOutcome> {
+        unreachable!("NVMe has no MODE SELECT")
     }
 }

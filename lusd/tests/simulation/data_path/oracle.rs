@@ -7,12 +7,13 @@
 //! |---|---|---|
 //! | reset | of all hosts | the reset was sent |
 //! | PREEMPT AND ABORT | of the preempted sessions | it was sent |
-//! | revocation | of its host that write to the LU | the map changed |
-//! | another disk at a LUN | for the previous disk | any time |
+//! | revocation | of its host that write to the LU | the map changed; for NVMe, all daemons confirmed the change |
+//! | another disk at a LUN or namespace ID | for the previous disk | any time |
 //! | move of a floating portal | of the portal's earlier sessions | any time |
 //!
-//! A command counts as accepted once the daemon has acknowledged it with ExpCmdSN. Until then it may count as new. While a
-//! revocation or a reservation lasts, no step that it excludes starts, however new its command is.
+//! An iSCSI command counts as accepted once the daemon has acknowledged it with ExpCmdSN, and an NVMe command once it has
+//! reached the daemon's socket. Until then it may count as new. While a revocation or a reservation lasts, no step that it
+//! excludes starts, however new its command is.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -20,30 +21,35 @@ use std::time::Duration;
 
 use bytes::Buf;
 
-use super::log::{Barrier, End, Event, Log, Sent, Snapshot};
-use crate::iscsi::cluster::{HOSTS, Revocation};
-use crate::iscsi::disk::{EXTENT_BYTES, EXTENTS, Step};
-use crate::iscsi::history::{self, Entry, Outcome};
-use crate::iscsi::host::TIMEOUT_MIN;
+use super::cluster::{HOSTS, Revocation};
+use super::disk::{Disk, EXTENT_BYTES, EXTENTS, Step};
+use super::history::{self, Entry, Outcome};
+use super::log::{Barrier, End, Event, Io, Log, Sent, Snapshot};
+use super::{Protocol, TIMEOUT_MIN};
 use crate::oracle::{Kind, Violation};
 
 struct Oracle<'a> {
     commands: &'a [Sent],
     barriers: &'a [Barrier],
     snapshots: &'a [Snapshot],
+    disks: &'a [Disk],
     found: Vec<Violation>,
 }
 
-/// Returns all violations. `disks` has the steps of each LU.
-pub(super) fn check(log: &Log, disks: &[Vec<Step>]) -> Vec<Violation> {
+/// Returns all violations.
+pub(crate) fn check(protocol: Protocol, log: &Log, disks: &[Disk]) -> Vec<Violation> {
     let (commands, barriers, snapshots) =
         (&log.commands.borrow(), &log.barriers.borrow(), &log.snapshots.borrow());
-    let mut oracle = Oracle { commands, barriers, snapshots, found: Vec::new() };
+    let mut oracle = Oracle { commands, barriers, snapshots, disks, found: Vec::new() };
     let by_number: BTreeMap<_, _> = commands.iter().map(|command| (command.number, command)).collect();
-    for (lu, steps) in disks.iter().enumerate() {
-        steps.iter().for_each(|step| oracle.check_step(lu, step, by_number[&step.number]));
-        oracle.check_history(lu);
+    for (lu, disk) in disks.iter().enumerate() {
+        disk.steps.iter().for_each(|step| oracle.check_step(lu, step, by_number[&step.number]));
+        // The history assumes the contract of an iSCSI host for the commands that fail.
+        if protocol == Protocol::Iscsi {
+            oracle.check_history(lu);
+        }
     }
+    commands.iter().for_each(|command| oracle.check_read(command));
     barriers.iter().for_each(|barrier| oracle.check_reset_is_reported(barrier));
     commands.iter().filter(|command| command.end == End::Silent).for_each(|it| oracle.check_silence(it));
     oracle.found
@@ -71,6 +77,7 @@ impl Barrier {
                 is_on_lu && command.host == *host && (is_ended || is_excluded)
             }
             Event::Remap => is_on_lu && command.number < self.number,
+            Event::Renumbering { lun } => is_on_lu && command.lun == *lun && command.issued < self.begun,
             Event::PortalMove { session } => is_on_lu && command.session == *session,
         }
     }
@@ -98,13 +105,13 @@ impl Oracle<'_> {
     }
 
     fn check_step(&mut self, lu: usize, step: &Step, command: &Sent) {
-        let name = || format!("#{} ({:?})", command.number, command.request);
+        let name = || format!("#{} ({:?})", command.number, command.io);
         if !command.uses(lu) {
             let detail = format!("{} was sent for disk {}, and lands on disk {lu}", name(), command.lu);
             return self.report(Kind::Barrier, step.started, detail);
         }
         let is_over = match command.end {
-            End::Silent | End::SessionLost => false,
+            End::Silent | End::SessionLost | End::NvmeError(_) => false,
             End::Good(_) | End::TaskAborted => step.started > command.ended,
             _ => step.started > command.ended || !command.is_copy(),
         };
@@ -126,25 +133,62 @@ impl Oracle<'_> {
                 self.report(
                     Kind::Barrier,
                     step.landed,
-                    format!("#{later} misses {} after {}", name(), after()),
+                    format!("{later} misses {} after {}", name(), after()),
                 );
             }
         }
     }
 
-    /// Returns a command or snapshot that began and succeeded within `time`, on any of `extents`.
-    fn use_within(&self, lu: usize, extents: &Range<usize>, time: Range<Duration>) -> Option<u64> {
-        let overlaps = |(on, other): (usize, Range<usize>)| {
-            on == lu && other.into_iter().any(|it| extents.contains(&it))
+    /// Names a command or snapshot on any of `extents` that began within `time`, and also succeeded or landed within it.
+    fn use_within(&self, lu: usize, extents: &Range<usize>, time: Range<Duration>) -> Option<String> {
+        if extents.is_empty() || time.is_empty() {
+            return None;
+        }
+        let (disk, overlaps) =
+            (&self.disks[lu], |other: &Range<usize>| other.clone().any(|it| extents.contains(&it)));
+        let has_succeeded = |it: &Sent| {
+            it.end.is_good()
+                && time.contains(&it.ended)
+                && it.blocks().is_some_and(|(on, other)| on == lu && overlaps(&other))
         };
-        let commands =
-            self.commands.iter().filter(|it| it.end.is_good() && it.blocks().is_some_and(overlaps));
-        let snapshots = self.snapshots.iter().filter(|it| overlaps((it.lu, 0..EXTENTS)));
-        let mut uses = commands
-            .map(|it| (it.number, it.issued, it.ended))
-            .chain(snapshots.map(|it| (it.number, it.issued, it.ended)));
-        uses.find(|(_, issued, ended)| time.contains(issued) && time.contains(ended))
-            .map(|(number, ..)| number)
+        let has_landed = |number| {
+            disk.steps
+                .iter()
+                .any(|it| it.number == number && overlaps(&it.written) && time.contains(&it.landed))
+        };
+        let mut later = self.commands.iter().filter(|it| time.contains(&it.issued));
+        if let Some(command) = later.find(|it| has_succeeded(it) || has_landed(it.number)) {
+            return Some(format!("#{}", command.number));
+        }
+        let snapshots = self.snapshots.iter().filter(|it| it.lu == lu && time.contains(&it.issued));
+        let taken = snapshots.map(|it| &it.ended).chain(&disk.quiesced).find(|at| time.contains(at))?;
+        Some(format!("the snapshot at {taken:?}"))
+    }
+
+    /// Returns true if the host has deleted the device through which it sent a command.
+    fn crosses_remap(&self, command: &Sent) -> bool {
+        self.barriers
+            .iter()
+            .any(|it| it.event == Event::Remap && (command.issued..=command.ended).contains(&it.begun))
+    }
+
+    /// A read returns data that its extents held while the read was outstanding.
+    fn check_read(&mut self, read: &Sent) {
+        let (Io::Read(extents), End::Good(data)) = (&read.io, &read.end) else { return };
+        for (extent, mut data) in extents.clone().zip(data.chunks(data.len() / extents.len())) {
+            let (number, lu, disk) = (data.get_u64(), data.get_u64() as usize, &self.disks[read.lu]);
+            let before = disk.changes(extent).rfind(|it| it.landed < read.issued).map_or(0, |it| it.number);
+            let mut meanwhile =
+                disk.changes(extent).filter(|it| (read.issued..=read.ended).contains(&it.landed));
+            let is_held = lu == read.lu && (number == before || meanwhile.any(|it| it.number == number));
+            if !is_held && !self.crosses_remap(read) {
+                self.report(
+                    Kind::StaleRead,
+                    read.ended,
+                    format!("#{} returns #{number} of disk {lu}", read.number),
+                );
+            }
+        }
     }
 
     /// Each session that is older than a reset gets ASC 29h before a later command succeeds.
@@ -183,7 +227,7 @@ impl Oracle<'_> {
             self.report(
                 Kind::MissingStatus,
                 command.issued,
-                format!("#{} ({:?}) gets no status", command.number, command.request),
+                format!("#{} ({:?}) gets no status", command.number, command.io),
             );
         }
     }
@@ -192,12 +236,8 @@ impl Oracle<'_> {
     fn check_history(&mut self, lu: usize) {
         let commands = self.commands.iter().filter_map(|command| {
             let (_, extents) = command.blocks().filter(|(on, _)| *on == lu)?;
-            // The host has deleted the device through which it sent such a read.
-            let is_remapped = |it: &Barrier| {
-                it.event == Event::Remap && (command.issued..=command.ended).contains(&it.begun)
-            };
             let outcome = match &command.end {
-                End::Good(_) if command.is_read() && self.barriers.iter().any(is_remapped) => return None,
+                End::Good(_) if command.is_read() && self.crosses_remap(command) => return None,
                 End::Good(data) if command.is_read() => {
                     Outcome::Read(data.chunks(EXTENT_BYTES).map(|mut it| it.get_u64()).collect())
                 }
@@ -232,4 +272,41 @@ fn entry(number: u64, host: usize, extents: Range<usize>, outcome: Outcome, time
         ended,
         ended_for_others: ended,
     }
+}
+
+#[test]
+fn change_that_started_before_a_barrier_must_precede_later_commands_and_snapshots() {
+    let secs = Duration::from_secs;
+    let sent = |host: usize, io, issued, responded: Option<u64>| Sent {
+        number: host as u64 + 1,
+        host,
+        session: 0,
+        lun: 0,
+        lu: 0,
+        io,
+        issued,
+        arrived: issued,
+        accepted: issued,
+        end: responded.map_or(End::SessionLost, |_| End::Good(vec![0; 512].into())),
+        ended: secs(responded.unwrap_or(20)),
+    };
+    let is_valid = |arrived, started, read: Option<u64>, snapshot: Option<u64>| {
+        let (log, mut disk, started) = (Log::default(), Disk::default(), secs(started));
+        log.commands.replace(vec![
+            sent(0, Io::Write(0..1), secs(arrived), None),
+            sent(1, Io::Read(0..1), secs(5), read),
+        ]);
+        let barrier =
+            log.begin(Event::Revocation { host: 0, how: Revocation::HostRemoved }, vec![0], secs(2));
+        log.complete(barrier, secs(4));
+        log.lift(barrier, secs(6));
+        disk.steps.push(Step { number: 1, written: 0..1, prepared: started, started, landed: secs(9) });
+        disk.quiesced.extend(snapshot.map(secs));
+        check(Protocol::Nvme, &log, &[disk]).is_empty()
+    };
+    assert!(is_valid(1, 3, None, Some(10)));
+    assert!(!is_valid(1, 3, None, Some(8)) && !is_valid(1, 3, Some(8), None));
+    assert!(!is_valid(1, 7, None, None), "the barrier has ended the change");
+    assert!(is_valid(3, 7, Some(8), Some(8)), "the change is newer than the barrier");
+    assert!(!is_valid(3, 5, None, None), "the host has no access yet");
 }

@@ -18,9 +18,11 @@ use lusd_scsi::AccessState;
 use tokio::task::{JoinHandle, spawn_local};
 use tokio::time::{Instant, sleep, timeout};
 
+use super::records::KeyLog;
 use super::router::key;
 use super::{Cluster, DAEMONS, lu_id};
-use crate::iscsi::disk::{Disk, EXTENTS, Image};
+use crate::data_path::Protocol;
+use crate::data_path::disk::{Disk, EXTENTS, Image};
 use crate::sim::lock;
 
 /// How long a move waits for the I/O in flight before it is postponed.
@@ -48,6 +50,10 @@ impl Lu {
 }
 
 impl Cluster {
+    fn image(&self, lu: usize, epoch: u64) -> Image {
+        Image { sim: self.sim.clone(), protocol: self.protocol, lu, disk: self.lus[lu].disk.clone(), epoch }
+    }
+
     /// Fences the previous owner, and lets the daemon `index` serve the LU.
     pub(super) async fn take_over(self: &Rc<Self>, lu: usize, index: usize) {
         self.sim.note(|| format!("daemon {index} owns disk {lu}"));
@@ -66,19 +72,23 @@ impl Cluster {
         unit.scsi.adopt(from_stored(&record.reservations));
         unit.scsi.restore_handover_state(handover_from_stored(&record.unsettled));
         unit.adopt_barriers(&record.barriers);
-        let image = Image { sim: self.sim.clone(), lu, disk: state.disk.clone(), epoch };
-        unit.serve(LuEpoch(epoch), backend::shared(image));
+        unit.serve(LuEpoch(epoch), backend::shared(self.image(lu, epoch)));
         state.owner.set(index);
         state.moved.set(self.sim.now());
-        state.reservations.replace(Some(spawn_local(self.clone().serve_reservations(lu, index))));
+        state.reservations.replace(Some(spawn_local(self.clone().serve_reservations(lu, record))));
         for (own, daemon) in self.daemons.iter().enumerate() {
             self.set_port_groups(own, lu);
-            daemon.block().note_change();
+            match self.protocol {
+                Protocol::Iscsi => daemon.block().note_change(),
+                // A namespace's ANA group is that of its owner.
+                Protocol::Nvme => self.publish_view(own),
+            }
         }
     }
 
-    async fn serve_reservations(self: Rc<Self>, lu: usize, index: usize) {
-        let (unit, block) = (&self.daemons[index].units[lu], self.daemons[index].block());
+    async fn serve_reservations(self: Rc<Self>, lu: usize, mut record: LuRecord) {
+        let owner = &self.daemons[self.lus[lu].owner.get()];
+        let (unit, block, image) = (&owner.units[lu], owner.block(), self.image(lu, record.lu_epoch.0));
         loop {
             let request = tokio::select! {
                 biased;
@@ -86,7 +96,6 @@ impl Cluster {
                 () = unit.pr_requests.reset.notified() => None,
             };
             self.lus[lu].is_updating.set(true);
-            let record = self.records.immediate().read(&unit.id).await.unwrap().unwrap();
             let mut store = RecordReservationStore {
                 records: self.records.delayed(),
                 holder: record.state.holder().unwrap().clone(),
@@ -95,11 +104,15 @@ impl Cluster {
             };
             let work = async {
                 match request {
+                    Some(request) if self.protocol == Protocol::Nvme => {
+                        reserve::execute(unit, block, request, &mut KeyLog(&mut store, &image)).await
+                    }
                     Some(request) => reserve::execute(unit, block, request, &mut store).await,
                     None => drop(store.sync(unit).await),
                 }
             };
             unit.pr_requests.run_with_expiry(unit, work).await;
+            record = store.record;
             self.lus[lu].is_updating.set(false);
         }
     }
@@ -125,6 +138,21 @@ impl Cluster {
 
     /// Lets the owner release an LU. Then the daemon `to`, by default any other, takes it.
     pub(crate) async fn hand_over(self: &Rc<Self>, lu: usize, to: Option<usize>) {
+        let gap = |unit: &Unit| self.sim.ms(1..=if unit.is_limited() { 8000 } else { 100 });
+        self.release_and_take(lu, to, gap).await;
+    }
+
+    /// Hands an LU over, which has no owner for `gap_ms`.
+    pub(crate) async fn hand_over_in(self: &Rc<Self>, lu: usize, to: usize, gap_ms: u64) {
+        self.release_and_take(lu, Some(to), |_| Duration::from_millis(gap_ms)).await;
+    }
+
+    async fn release_and_take(
+        self: &Rc<Self>,
+        lu: usize,
+        to: Option<usize>,
+        gap: impl Fn(&Unit) -> Duration,
+    ) {
         let _placement = self.placement.lock().await;
         let from = self.lus[lu].owner.get();
         self.sim.note(|| format!("daemon {from} releases disk {lu}"));
@@ -133,7 +161,7 @@ impl Cluster {
         unit.stop(AccessState::Standby).await;
         self.record_release(unit).await;
         self.daemons[from].block().note_change();
-        sleep(self.sim.ms(1..=if unit.is_limited() { 8000 } else { 100 })).await;
+        sleep(gap(unit)).await;
         self.take_over(lu, to.unwrap_or_else(|| self.successor(from))).await;
     }
 
@@ -152,7 +180,8 @@ impl Cluster {
             sleep(self.sim.ms(10..=90)).await;
             unit.stop(AccessState::Standby).await;
         } else {
-            self.lus[lu].reservations.replace(Some(spawn_local(self.clone().serve_reservations(lu, from))));
+            let task = self.clone().serve_reservations(lu, self.records.read(lu).await);
+            self.lus[lu].reservations.replace(Some(spawn_local(task)));
         }
         self.daemons[from].block().connections.wake_all();
     }
@@ -167,23 +196,68 @@ impl Cluster {
         if !crashes {
             old.shards.iter().for_each(|(_, thread)| thread.stall(detection + absence));
         }
+        self.isolate(index);
+        sleep(detection).await;
+        let lost = self.declare_down(index, None).await;
+        sleep(absence).await;
+        self.rejoin(index, &lost).await;
+    }
+
+    /// Kills a daemon. The commands that it has forwarded or submitted continue, and their owners learn nothing.
+    pub(crate) fn kill(&self, index: usize) {
+        self.sim.note(|| format!("daemon {index} dies"));
+        let daemon = &self.daemons[index];
+        daemon.is_killed.set(true);
+        daemon.is_up.set(!self.lus_of(index).is_empty());
+        daemon.accepted.break_all(true);
+        daemon.forwarding.break_all(false);
+        self.isolate(index);
+    }
+
+    /// Kills a daemon. After `detection_ms`, others take its LUs over and the daemon restarts.
+    pub(crate) async fn kill_and_restart(self: &Rc<Self>, index: usize, detection_ms: u64) {
+        let _placement = self.placement.lock().await;
+        self.kill(index);
+        sleep(Duration::from_millis(detection_ms)).await;
+        let lost = self.declare_down(index, None).await;
+        self.rejoin(index, &lost).await;
+    }
+
+    fn lus_of(&self, index: usize) -> Vec<usize> {
+        (0..self.lus.len()).filter(|lu| self.lus[*lu].owner.get() == index).collect()
+    }
+
+    fn isolate(&self, index: usize) {
+        let old = &self.daemons[index];
         old.block().set_isolated(true);
-        let lost: Vec<_> = (0..self.lus.len()).filter(|lu| self.lus[*lu].owner.get() == index).collect();
-        for &lu in &lost {
+        for lu in self.lus_of(index) {
             self.lus[lu].stop_reservations();
             old.units[lu].lost(old.units[lu].gate.epoch(), false);
         }
-        sleep(detection).await;
-        old.is_up.set(false);
+    }
+
+    /// Lets the daemon `to`, by default any other, take over each LU of a failed daemon. Returns those LUs.
+    pub(crate) async fn declare_down(self: &Rc<Self>, index: usize, to: Option<usize>) -> Vec<usize> {
+        self.daemons[index].is_up.set(false);
+        let lost = self.lus_of(index);
         for &lu in &lost {
             // Real daemons also wait after a handover, which would hide faults of its drain here.
             self.daemons.iter().for_each(|daemon| daemon.units[lu].barriers.note_owner_change());
-            self.take_over(lu, self.successor(index)).await;
+            self.take_over(lu, to.unwrap_or_else(|| self.successor(index))).await;
         }
-        sleep(absence).await;
-        for &lu in &lost {
+        lost
+    }
+
+    async fn rejoin(&self, index: usize, lost: &[usize]) {
+        let old = &self.daemons[index];
+        for &lu in lost {
             old.units[lu].stop(AccessState::Standby).await;
             old.units[lu].scsi.discard_handover_state();
+        }
+        if old.is_killed.get() {
+            old.tasks.sessions.all_sockets_closed().await;
+            self.sim.note(|| format!("daemon {index} restarts"));
+            old.is_killed.set(false);
         }
         old.block().set_isolated(false);
         old.is_up.set(true);
@@ -205,13 +279,14 @@ impl Cluster {
             let _held = if is_group { Some(unit.gate.barrier().await?) } else { None };
             unit.uses.record_snapshot(Instant::now().into_std());
             let begun = self.sim.now();
+            lock(disk).quiesced.extend(is_group.then_some(begun));
             while lock(disk).preparations.values().any(|prepared| *prepared <= begun) {
                 sleep(Duration::from_millis(1)).await;
             }
             let flush =
                 if is_group { Duration::ZERO } else { lock(disk).busy_until.saturating_sub(self.sim.now()) };
             sleep(flush + duration).await;
-            Some(lock(disk).numbers)
+            Some(lock(disk).contents())
         };
         let contents = timeout(SNAPSHOT_HOLD_TIMEOUT, contents).await.ok().flatten();
         owner.block().connections.wake_all();

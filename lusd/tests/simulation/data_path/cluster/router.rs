@@ -1,5 +1,6 @@
 //! How the daemons name and reach each other.
 
+use std::io::ErrorKind;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -9,10 +10,9 @@ use lusd_iscsi_tcp::service::open_peer_session_on;
 use lusd_tasks::forward::{
     Connecting, ForwardingPeer, IsNeeded, PeerLogin, PeerRouter, PeerSession, SharedRouter,
 };
-use lusd_tcp::stream::Stream;
 
 use super::{DAEMONS, lu_id, running};
-use crate::iscsi::network::LATENCY;
+use crate::data_path::network::LATENCY;
 
 const NAMES: [&str; DAEMONS] = ["a", "b", "c"];
 
@@ -38,9 +38,14 @@ pub(super) fn open_peer_session(
     let from = (0..DAEMONS).find(|index| !peers.contains(&key(*index))).unwrap();
     let via =
         ForwardingPeer { daemon: key(from), group_tag: group_tag(from), session: None, copies_for: None };
-    let socket = cluster.connect(cluster.portal(index(&to)), cluster.links(from, index(&to)), Some(via));
-    let stream = Box::pin(async { Ok(Stream::Simulated(Box::new(socket))) });
-    open_peer_session_on(stream, router, to, login, is_needed)
+    let owner = index(&to);
+    let stream = if [from, owner].iter().any(|daemon| cluster.daemons[*daemon].is_killed.get()) {
+        Err(ErrorKind::ConnectionRefused.into())
+    } else {
+        let socket = cluster.connect(cluster.portal(owner), cluster.links(from, owner), Some(via));
+        Ok(cluster.daemons[from].forwarding.add(socket))
+    };
+    open_peer_session_on(Box::pin(async { stream }), router, to, login, is_needed)
 }
 
 /// Returns what the clock of a daemon shows at `time`. No two daemons agree.

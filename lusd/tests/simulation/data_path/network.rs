@@ -5,12 +5,12 @@ use std::collections::VecDeque;
 use std::io::{self, IoSlice};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::pin::Pin;
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes};
-use lusd_tcp::stream::SimulatedStream;
+use lusd_tcp::stream::{SimulatedStream, Stream};
 use tokio::time::{Instant, Sleep, sleep};
 
 pub(crate) const LATENCY: Duration = Duration::from_millis(1);
@@ -68,7 +68,48 @@ struct Pipe {
     link: Rc<Link>,
     segments: RefCell<VecDeque<Segment>>,
     last_arrival: Cell<Instant>,
+    /// The reader, while it waits for a segment to be sent.
     reader: RefCell<Option<Waker>>,
+    /// The reader, while it waits for a segment to arrive.
+    delayed_reader: RefCell<Option<Waker>>,
+    /// True if all reads and writes of the sending end fail.
+    is_broken: Cell<bool>,
+}
+
+impl Pipe {
+    /// Sends a segment, and returns when it will arrive.
+    fn push(&self, sent: Instant, data: Bytes) -> Instant {
+        let arrival = self.link.arrival(sent, self.last_arrival.get());
+        self.last_arrival.set(arrival);
+        self.segments.borrow_mut().push_back(Segment { sent, arrival, data });
+        if let Some(reader) = self.reader.take() {
+            reader.wake();
+        }
+        arrival
+    }
+}
+
+/// A set of a daemon's sockets: the input and the output of each.
+#[derive(Default)]
+pub(crate) struct Sockets(RefCell<Vec<[Weak<Pipe>; 2]>>);
+
+impl Sockets {
+    pub(super) fn add(&self, socket: Socket) -> Stream {
+        self.0.borrow_mut().push([&socket.input, &socket.output].map(Rc::downgrade));
+        Stream::Simulated(Box::new(socket))
+    }
+
+    /// Fails all further reads and writes of the daemon. The bytes in transit still arrive, and then a FIN if `sends_fin` is set.
+    pub(crate) fn break_all(&self, sends_fin: bool) {
+        for pipes in self.0.take() {
+            let [Some(input), Some(output)] = pipes.map(|pipe| pipe.upgrade()) else { continue };
+            output.is_broken.set(true);
+            input.reader.take().into_iter().chain(input.delayed_reader.take()).for_each(Waker::wake);
+            if sends_fin {
+                output.push(Instant::now(), Bytes::new());
+            }
+        }
+    }
 }
 
 /// One end of a connection. A closed end sends no RST, so the other end learns of the close only after all data.
@@ -85,7 +126,8 @@ pub(crate) struct Socket {
 pub(crate) fn connect(links: [Rc<Link>; 2]) -> [Socket; 2] {
     let now = Instant::now();
     let pipes = links.map(|link| {
-        Rc::new(Pipe { link, segments: RefCell::default(), last_arrival: now.into(), reader: None.into() })
+        let (segments, reader, delayed_reader, is_broken) = Default::default();
+        Rc::new(Pipe { link, segments, last_arrival: now.into(), reader, delayed_reader, is_broken })
     });
     [0, 1].map(|end| Socket {
         input: pipes[1 - end].clone(),
@@ -97,6 +139,10 @@ pub(crate) fn connect(links: [Rc<Link>; 2]) -> [Socket; 2] {
 }
 
 impl Socket {
+    fn check_intact(&self) -> io::Result<()> {
+        if self.output.is_broken.get() { Err(io::ErrorKind::ConnectionReset.into()) } else { Ok(()) }
+    }
+
     /// Sends `data`, and returns when its last byte will arrive.
     pub(crate) fn send(&self, mut data: Bytes) -> Instant {
         let trickles = self.output.link.fault().is_some_and(|(_, fault)| !fault.trickle.is_zero());
@@ -113,15 +159,10 @@ impl Socket {
 
     fn send_segment(&self, data: Bytes) -> Instant {
         let (pipe, sent) = (&self.output, Instant::now());
-        let arrival = pipe.link.arrival(sent, pipe.last_arrival.get());
-        pipe.last_arrival.set(arrival);
-        pipe.segments.borrow_mut().push_back(Segment { sent, arrival, data });
+        let arrival = pipe.push(sent, data);
         let is_proxied = |link: &Link| link.fault().is_some_and(|(_, fault)| fault.is_proxied);
         if !is_proxied(&pipe.link) && !is_proxied(&self.input.link) {
             self.acknowledged_at.set(self.input.link.arrival(arrival, sent));
-        }
-        if let Some(reader) = pipe.reader.take() {
-            reader.wake();
         }
         arrival
     }
@@ -148,6 +189,9 @@ impl SimulatedStream for Socket {
     }
 
     fn poll_readable(&self, cx: &mut Context<'_>) -> Poll<()> {
+        if self.output.is_broken.get() {
+            return Poll::Ready(());
+        }
         let Some(arrival) = self.input.segments.borrow().front().map(|segment| segment.arrival) else {
             self.input.reader.replace(Some(cx.waker().clone()));
             return Poll::Pending;
@@ -155,18 +199,21 @@ impl SimulatedStream for Socket {
         if arrival <= Instant::now() {
             return Poll::Ready(());
         }
+        self.input.delayed_reader.replace(Some(cx.waker().clone()));
         let mut timer = self.timer.borrow_mut();
         timer.as_mut().reset(arrival);
         timer.as_mut().poll(cx)
     }
 
     fn try_read_buf(&self, buf: &mut dyn BufMut) -> io::Result<usize> {
+        self.check_intact()?;
         let (data, _) = self.receive(buf.remaining_mut()).ok_or(io::ErrorKind::WouldBlock)?;
         buf.put_slice(&data);
         Ok(data.len())
     }
 
     fn try_write_vectored(&self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
+        self.check_intact()?;
         let mut data = Vec::new();
         slices.iter().for_each(|slice| data.extend_from_slice(slice));
         let length = data.len();
@@ -175,15 +222,18 @@ impl SimulatedStream for Socket {
     }
 
     fn shutdown_write(&self) {
-        self.send_segment(Bytes::new());
+        if !self.output.is_broken.get() {
+            self.send_segment(Bytes::new());
+        }
     }
 
     fn has_acknowledged_all(&self) -> bool {
-        self.acknowledged_at.get() <= Instant::now()
+        !self.output.is_broken.get() && self.acknowledged_at.get() <= Instant::now()
     }
 
     fn is_established(&self) -> bool {
-        !self.input.segments.borrow().iter().any(|it| it.data.is_empty() && it.arrival <= Instant::now())
+        let is_fin = |it: &Segment| it.data.is_empty() && it.arrival <= Instant::now();
+        !self.output.is_broken.get() && !self.input.segments.borrow().iter().any(is_fin)
     }
 }
 
