@@ -16,6 +16,7 @@ use nix::sys::time::TimeValLike;
 use rustix::event::epoll::{self, Event, EventData, EventFlags};
 use rustix::event::{PollFd, PollFlags, Timespec};
 
+use crate::iscsi::task::Command;
 use crate::login::{self, Negotiated};
 use crate::nvme;
 use crate::options::{IO_BYTES_MAX, Options};
@@ -23,7 +24,7 @@ use crate::pattern::{self, Random};
 use crate::protocol::AnySession;
 use crate::report::Report;
 use crate::schedule::Schedule;
-use crate::session::{Command, Completion, Session, op};
+use crate::session::{Completion, Session, op};
 use crate::stream::Stream;
 use crate::wire::{Input, Output, Piece};
 

@@ -2,7 +2,8 @@
 //! at a given queue depth, over one or more sessions.
 //!
 //! ```text
-//!   options ─► drive (sockets, clock, poll) ─┬─ session (login, window, R2T, replies) ─ wire (framing, codec of lusd-iscsi)
+//!   options ─► drive (sockets, clock, poll) ─┬─ session (window, tags) ─ iscsi (tasks, its own codec)
+//!                                            ├─ login, wire (keys and framing, with lusd-iscsi)
 //!                                            ├─ nvme (controller, queues, its own codec)
 //!                                            ├─ pattern (data to write and verify)
 //!                                            ├─ schedule (arrival times at a fixed rate)
@@ -14,6 +15,7 @@
 #![forbid(unsafe_code)]
 
 pub mod drive;
+pub mod iscsi;
 pub mod login;
 pub mod nvme;
 pub mod options;

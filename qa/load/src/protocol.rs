@@ -2,8 +2,9 @@
 
 use std::time::Instant;
 
+use crate::iscsi::task::Command;
 use crate::nvme;
-use crate::session::{Command, Completion, Session};
+use crate::session::{Completion, Session};
 use crate::stream::Stream;
 use crate::wire::{Input, Output};
 

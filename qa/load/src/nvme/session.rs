@@ -9,8 +9,9 @@ use super::field;
 use super::queue::{Queue, slot};
 use super::request::{Request, op};
 use crate::drive::{Capacity, connect};
+use crate::iscsi::task::Command;
 use crate::options::Options;
-use crate::session::{Command, Completion, GOOD};
+use crate::session::{Completion, GOOD};
 use crate::stream::Stream;
 use crate::wire::Input;
 

@@ -1,4 +1,4 @@
-//! Tests of a session against scripted target PDUs.
+//! Tests of a session against scripted target PDUs. They use the target's codec, and so compare it with the initiator's.
 
 use std::time::Instant;
 
@@ -179,6 +179,16 @@ fn invalid_data_in_fails_the_session() {
 }
 
 #[test]
+fn target_failure_or_contradictory_residual_flags_fail_the_session() {
+    for (at, bits) in [(2, 0), (2, 1), (2, 0x80), (1, 0x06), (1, 0x18)] {
+        let mut session = session(Negotiated::default());
+        let mut bhs = response(submit(&mut session, read()), 101, 2).to_bhs();
+        bhs.0[at] |= bits;
+        assert_eq!(deliver(&mut session, &[(bhs, &[])]).is_ok(), bits == 0, "{at} {bits:#x}");
+    }
+}
+
+#[test]
 fn fixed_and_descriptor_sense_data_are_decoded() {
     let mut session = session(Negotiated::default());
     let tag = submit(&mut session, read());
@@ -257,7 +267,9 @@ fn r2t_is_answered_with_the_requested_range() {
 
 #[test]
 fn invalid_r2t_fails_the_session() {
-    for (r2t_sn, offset, len) in [(1, 0, 4096), (0, 8192, 16384), (0, 0, 1 << 20), (0, u32::MAX, 4096)] {
+    for (r2t_sn, offset, len) in
+        [(1, 0, 4096), (0, 8192, 16384), (0, 0, 1 << 20), (0, u32::MAX, 4096), (0, 0, 0)]
+    {
         let mut session = session(Negotiated::default());
         let tag = submit(&mut session, write(16384));
         assert!(
