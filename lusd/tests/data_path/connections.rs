@@ -200,7 +200,7 @@ pub(crate) fn send_logout(connection: &mut Initiator, reason: u8, cid: u16) -> u
 pub(crate) fn logout_answer(connection: &mut Initiator, tag: u32) -> u8 {
     let answer = connection.expect_pdu(crate::initiator::op::LOGOUT_RESPONSE);
     assert_eq!(answer.tag(), tag);
-    answer.bhs[2]
+    answer.header[2]
 }
 
 fn logout(connection: &mut Initiator, reason: u8, cid: u16) -> u8 {
@@ -244,7 +244,7 @@ fn abort_task_set_and_lu_reset_abort_tasks_on_the_sessions_other_connections() {
         a.cmd_sn = b.cmd_sn;
         let tag = a.submit_tmf(function, 0, u32::MAX);
         // With FastAbort, the other connection gets an asynchronous message.
-        assert_eq!(b.expect_pdu(crate::initiator::op::ASYNC_MESSAGE).bhs[36], 5);
+        assert_eq!(b.expect_pdu(crate::initiator::op::ASYNC_MESSAGE).header[36], 5);
         drop(barrier);
         gateway.service.tasks.sessions.wake_all();
         // The TMF completes only after `b` acknowledges the asynchronous message, which this ping does.
@@ -450,7 +450,7 @@ fn tmf_waits_for_commands_with_a_lower_cmd_sn() {
     bystander.assert_stays_quiet();
     b.submit(&Command::write(0, &pattern(1, 4096)).all_immediate());
     assert_eq!(
-        b.expect_pdu(crate::initiator::op::ASYNC_MESSAGE).bhs[36],
+        b.expect_pdu(crate::initiator::op::ASYNC_MESSAGE).header[36],
         5,
         "FastAbort reports the task termination"
     );

@@ -38,7 +38,7 @@ fn host_asked_to_log_out_can_close_its_session_while_a_write_hangs_on_another_co
     a.cmd_sn = b.cmd_sn;
     gateway.service.tasks.sessions.ask_for_logout();
     for connection in [&mut a, &mut b] {
-        assert_eq!(connection.expect_pdu(op::ASYNC_MESSAGE).bhs[36], 1);
+        assert_eq!(connection.expect_pdu(op::ASYNC_MESSAGE).header[36], 1);
     }
     let tag = send_logout(&mut a, 0, 0);
     assert_eq!(logout_answer(&mut a, tag), 0);
@@ -249,7 +249,7 @@ fn login_with_a_new_isid_does_not_wait_for_a_dropped_connections_hung_write() {
         let write = Command { unsolicited: 4096, ..Command::write(0, &pattern(0, 4096)) };
         if listens {
             old.submit_without_unsolicited(&write);
-            assert_eq!(old.expect_pdu(op::ASYNC_MESSAGE).bhs[36], 2, "this connection is dropped");
+            assert_eq!(old.expect_pdu(op::ASYNC_MESSAGE).header[36], 2, "this connection is dropped");
             assert_eq!(old.end(), Disconnect::Closed);
         } else {
             old.shrink_receive_buffer();

@@ -168,7 +168,7 @@ fn normal_logins_are_redirected_to_the_configured_address() {
         let mut host = gateway.connect();
         host.send_login(&format!("InitiatorName={HOST}\0TargetName={TARGET}\0"));
         let answer = host.receive().unwrap();
-        assert_eq!((answer.bhs[36], answer.bhs[37]), (1, if permanently { 2 } else { 1 }));
+        assert_eq!((answer.header[36], answer.header[37]), (1, if permanently { 2 } else { 1 }));
         assert_eq!(answer.text(), ["TargetAddress=192.0.2.9:3260"]);
         assert_eq!(host.end(), Disconnect::Closed);
         let mut host = gateway.connect();
@@ -239,7 +239,7 @@ fn discovery_session_rejects_scsi_commands() {
     host.login(HOST, "", "").unwrap();
     host.submit(&Command::test_unit_ready());
     let reject: Pdu = host.receive().unwrap();
-    assert_eq!((reject.opcode(), reject.bhs[2]), (0x3f, 0x04), "Reject, protocol error");
+    assert_eq!((reject.opcode(), reject.header[2]), (0x3f, 0x04), "Reject, protocol error");
     assert_eq!(host.send_targets("All").len(), 2);
 }
 

@@ -115,9 +115,9 @@ fn pdu(random: &mut Random, cmd_sn: &mut u32) -> Vec<u8> {
         },
     };
     if random.below(6) == 0 {
-        pdu.bhs[0] |= 0x40;
+        pdu.header[0] |= 0x40;
     }
-    let numbered = pdu.bhs[0] & 0x40 == 0 && !matches!(pdu.opcode(), 0x05 | 0x10);
+    let numbered = pdu.header[0] & 0x40 == 0 && !matches!(pdu.opcode(), 0x05 | 0x10);
     pdu = pdu.put_u32(24, *cmd_sn);
     if numbered && random.below(60) > 0 {
         *cmd_sn += 1;

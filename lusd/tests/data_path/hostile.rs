@@ -126,8 +126,8 @@ fn maximum_pdu_lengths_are_accepted_and_invalid_ones_rejected() {
     let mut host = gateway.session();
     // A 255-word AHS of an unknown type, followed by a data segment of the declared maximum length.
     let mut ping = Pdu::new(0x40, 0x80).put_u32(16, 0x4711).put_u32(20, u32::MAX).put_u32(24, host.cmd_sn);
-    ping.bhs[4] = 255;
-    let mut bytes = ping.bhs.to_vec();
+    ping.header[4] = 255;
+    let mut bytes = ping.header.to_vec();
     bytes[5..8].copy_from_slice(&(256_u32 << 10).to_be_bytes()[1..]);
     bytes.extend([0; 1020]);
     bytes.extend(vec![7; 256 << 10]);
@@ -136,16 +136,16 @@ fn maximum_pdu_lengths_are_accepted_and_invalid_ones_rejected() {
     assert_eq!((answer.opcode(), answer.tag(), answer.data.len()), (0x20, 0x4711, 8192));
     // A command whose AHS claims to be longer than TotalAHSLength.
     let mut command = Pdu::new(0x01, 0x81).put_u32(16, 9).put_u32(24, host.cmd_sn);
-    command.bhs[4] = 1;
-    let mut bytes = command.bhs.to_vec();
+    command.header[4] = 1;
+    let mut bytes = command.header.to_vec();
     bytes.extend([0xff, 0xff, 1, 0]);
     host.cmd_sn += 1;
     host.send_bytes(&bytes).unwrap();
     let reject = host.receive().unwrap();
-    assert_eq!((reject.opcode(), reject.bhs[2]), (0x3f, 0x09), "Reject: invalid PDU field");
+    assert_eq!((reject.opcode(), reject.header[2]), (0x3f, 0x09), "Reject: invalid PDU field");
     host.run(&Command::test_unit_ready()).good();
     // A data segment above the declared maximum closes the connection before any of it is read.
-    let mut bytes = ping.bhs.to_vec();
+    let mut bytes = ping.header.to_vec();
     bytes[4] = 0;
     bytes[5..8].copy_from_slice(&0x00ff_ffff_u32.to_be_bytes()[1..]);
     host.send_bytes(&bytes).unwrap();

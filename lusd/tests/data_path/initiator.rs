@@ -1,21 +1,24 @@
-//! A scripted iSCSI initiator. It maintains its own sequence numbers and validates those of the target.
+//! A scripted iSCSI initiator on a blocking socket. The protocol is that of `lus-load`, which checks the target's PDUs.
 
 use std::collections::HashMap;
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
+use std::ops::Range;
 
+use anyhow::ensure;
+use bytes::BytesMut;
 pub(crate) use command::Command;
-pub(crate) use pdu::{Pdu, op, tmf};
+use lus_load::iscsi::pdu::{NO_TAG, field, sense};
+pub(crate) use lus_load::iscsi::pdu::{Pdu, op};
+pub(crate) use lus_load::iscsi::request::tmf;
+use lus_load::iscsi::request::{self, TO_FULL_FEATURE_PHASE};
+use lus_load::iscsi::task::{self, Residual, Task};
 
 use crate::gateway::TEST_TIMEOUT;
 
-// The paths are explicit because the `hostile` test includes this file from another folder.
+// The path is explicit because the `hostile` test includes this file from another folder.
 #[path = "initiator/command.rs"]
 mod command;
-#[path = "initiator/pdu.rs"]
-mod pdu;
-
-const RESERVED: u32 = 0xffff_ffff;
 
 /// How a connection ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -52,7 +55,7 @@ impl Answer {
 
 pub(crate) struct Initiator {
     pub stream: TcpStream,
-    pub received: Vec<u8>,
+    received: BytesMut,
     pub isid: [u8; 6],
     /// The session handle, or 0 for a new session.
     pub tsih: u16,
@@ -63,10 +66,8 @@ pub(crate) struct Initiator {
     next_tag: u32,
     /// The negotiated MaxBurstLength.
     pub max_burst: u32,
-    /// Data of writes in progress, by task tag.
-    writes: HashMap<u32, (u16, Vec<u8>)>,
-    /// The data received so far for each unfinished read, by task tag.
-    reads: HashMap<u32, Vec<u8>>,
+    /// The commands without a status, by task tag.
+    tasks: HashMap<u32, Task>,
     answers: HashMap<u32, Answer>,
     /// Whether R2Ts are answered automatically. If not, they are collected in `r2ts`.
     pub answers_r2t: bool,
@@ -94,7 +95,7 @@ impl Initiator {
         let [high, low] = stream.local_addr().unwrap().port().to_be_bytes();
         Self {
             stream,
-            received: Vec::new(),
+            received: BytesMut::new(),
             isid: [0x80, 0, 0, 0, high, low],
             tsih: 0,
             cid: 0,
@@ -103,8 +104,7 @@ impl Initiator {
             max_cmd_sn: 0,
             next_tag: 1,
             max_burst: 262_144,
-            writes: HashMap::new(),
-            reads: HashMap::new(),
+            tasks: HashMap::new(),
             answers: HashMap::new(),
             answers_r2t: true,
             r2ts: Vec::new(),
@@ -135,19 +135,20 @@ impl Initiator {
         self.send_bytes(&pdu.encode()).unwrap();
     }
 
+    /// Sends a request with the current sequence numbers.
+    fn send_numbered(&mut self, pdu: Pdu) {
+        self.send(&pdu.numbered(self.cmd_sn, self.exp_stat_sn()));
+    }
+
     /// The next PDU, or how the connection ended.
     pub(crate) fn receive(&mut self) -> Result<Pdu, Disconnect> {
-        self.fill(48)?;
-        let bhs: [u8; 48] = self.received[..48].try_into().unwrap();
-        assert_eq!(bhs[4], 0, "targets send no additional headers");
-        let len = u32::from_be_bytes([0, bhs[5], bhs[6], bhs[7]]) as usize;
-        let whole = 48 + len.next_multiple_of(4);
-        self.fill(whole)?;
-        let data = self.received[48..48 + len].to_vec();
-        self.received.drain(..whole);
-        let pdu = Pdu { bhs, data };
-        self.check_numbers(&pdu);
-        Ok(pdu)
+        loop {
+            if let Some(pdu) = Pdu::decode(&mut self.received) {
+                self.check(&pdu).unwrap_or_else(|err| panic!("{err}: {pdu:?}"));
+                return Ok(pdu);
+            }
+            self.fill(self.received.len() + 1)?;
+        }
     }
 
     fn fill(&mut self, len: usize) -> Result<(), Disconnect> {
@@ -169,24 +170,19 @@ impl Initiator {
         Ok(())
     }
 
-    /// Checks that each PDU with a status increments StatSN (RFC 7143 4.2.2.2), and that MaxCmdSN never decreases.
-    fn check_numbers(&mut self, pdu: &Pdu) {
-        let stat_sn = pdu.u32_at(24);
-        let numbered = match pdu.opcode() {
-            op::R2T => false,
-            op::DATA_IN => pdu.bhs[1] & 1 != 0,
-            op::NOP_IN => pdu.tag() != RESERVED,
-            _ => true,
-        };
-        if numbered {
-            let expected = self.exp_stat_sn.unwrap_or(stat_sn);
-            assert_eq!(stat_sn, expected, "StatSN of {pdu:?}");
-            self.exp_stat_sn = Some(stat_sn.wrapping_add(1));
+    /// Checks the sequence numbers of a PDU, and the range of an R2T.
+    fn check(&mut self, pdu: &Pdu) -> anyhow::Result<()> {
+        if pdu.has_status() {
+            self.exp_stat_sn = Some(pdu.next_stat_sn(self.exp_stat_sn)?);
         }
-        let max_cmd_sn = pdu.u32_at(32);
-        assert!(max_cmd_sn >= self.max_cmd_sn, "MaxCmdSN of {pdu:?}");
+        let max_cmd_sn = pdu.u32_at(field::MAX_CMD_SN);
+        ensure!(max_cmd_sn >= self.max_cmd_sn, "MaxCmdSN has decreased");
         self.max_cmd_sn = max_cmd_sn;
-        assert!(pdu.u32_at(28) <= self.cmd_sn, "ExpCmdSN of {pdu:?}");
+        ensure!(pdu.u32_at(field::EXP_CMD_SN) <= self.cmd_sn, "ExpCmdSN is above the next CmdSN");
+        match self.tasks.get_mut(&pdu.tag()) {
+            Some(task) if pdu.opcode() == op::R2T => task.handle_r2t(pdu, self.max_burst),
+            _ => Ok(()),
+        }
     }
 
     /// The StatSN expected in the target's next response, or 0 before the first response.
@@ -213,7 +209,7 @@ impl Initiator {
     pub(crate) fn expect_session_drop(&mut self) {
         const ALL_CONNECTIONS_OF_THE_SESSION: u8 = 3;
         let message = self.expect_pdu(op::ASYNC_MESSAGE);
-        assert_eq!(message.bhs[36], ALL_CONNECTIONS_OF_THE_SESSION, "{message:?}");
+        assert_eq!(message.header[36], ALL_CONNECTIONS_OF_THE_SESSION, "{message:?}");
         assert_eq!(self.end(), Disconnect::Closed);
     }
 
@@ -257,9 +253,9 @@ impl Initiator {
         self.send_login_with(flags, text);
         let answer = self.receive().expect("an answer to the login");
         assert_eq!(answer.opcode(), op::LOGIN_RESPONSE);
-        match (answer.bhs[36], answer.bhs[37]) {
+        match (answer.header[36], answer.header[37]) {
             (0, 0) => {
-                assert_eq!(answer.bhs[1], flags, "the target accepts the requested stage");
+                assert_eq!(answer.header[1], flags, "the target accepts the requested stage");
                 Ok(answer.text())
             }
             status => Err(status),
@@ -267,28 +263,22 @@ impl Initiator {
     }
 
     pub(crate) fn send_login(&mut self, text: &str) {
-        self.send_login_with(0x80 | 1 << 2 | 3, text);
+        self.send_login_with(TO_FULL_FEATURE_PHASE, text);
     }
 
     fn send_login_with(&mut self, flags: u8, text: &str) {
-        let pdu = Pdu::new(0x43, flags)
-            .put(8, &self.isid)
-            .put(14, &self.tsih.to_be_bytes())
-            .put(20, &self.cid.to_be_bytes())
-            .put_u32(24, self.cmd_sn)
-            .with(text.as_bytes());
-        self.send(&pdu);
+        self.send(&request::login(flags, self.isid, self.tsih, self.cid, text).numbered(self.cmd_sn, 0));
     }
 
     pub(crate) fn login_answer(&mut self) -> Result<Vec<String>, (u8, u8)> {
         let answer = self.receive().expect("an answer to the login");
         assert_eq!(answer.opcode(), op::LOGIN_RESPONSE);
-        if answer.bhs[36] != 0 {
-            return Err((answer.bhs[36], answer.bhs[37]));
+        if answer.header[36] != 0 {
+            return Err((answer.header[36], answer.header[37]));
         }
-        assert_eq!(answer.bhs[1], 0x80 | 1 << 2 | 3, "the login is done with one request");
-        assert_ne!(answer.bhs[14..16], [0, 0], "TSIH");
-        self.tsih = u16::from_be_bytes([answer.bhs[14], answer.bhs[15]]);
+        assert_eq!(answer.header[1], TO_FULL_FEATURE_PHASE, "the login is done with one request");
+        self.tsih = answer.tsih();
+        assert_ne!(self.tsih, 0, "TSIH");
         let text = answer.text();
         if let Some(value) = text.iter().find_map(|pair| pair.strip_prefix("MaxBurstLength=")) {
             // Keep the old MaxBurstLength if the value is not a number. A discovery session gets "Irrelevant".
@@ -300,17 +290,11 @@ impl Initiator {
     /// Sends `SendTargets=value` and returns the response's keys.
     pub(crate) fn send_targets(&mut self, value: &str) -> Vec<String> {
         let tag = self.tag();
-        let pdu = Pdu::new(0x04, 0x80)
-            .put_u32(16, tag)
-            .put_u32(20, RESERVED)
-            .put_u32(24, self.cmd_sn)
-            .put_u32(28, self.exp_stat_sn())
-            .with(format!("SendTargets={value}\0").as_bytes());
+        self.send_numbered(request::send_targets(tag, value));
         self.cmd_sn += 1;
-        self.send(&pdu);
         let answer = self.receive().unwrap();
         assert_eq!(
-            (answer.opcode(), answer.tag(), answer.bhs[1]),
+            (answer.opcode(), answer.tag(), answer.header[1]),
             (op::TEXT_RESPONSE, tag, 0x80),
             "{answer:?}"
         );
@@ -320,12 +304,10 @@ impl Initiator {
     /// Logs the session out, and asserts that the next PDU is a successful logout response.
     pub(crate) fn logout(&mut self) {
         let tag = self.tag();
-        let pdu =
-            Pdu::new(0x46, 0x80).put_u32(16, tag).put_u32(24, self.cmd_sn).put_u32(28, self.exp_stat_sn());
-        self.send(&pdu);
+        self.send_numbered(request::logout(tag));
         let answer = self.receive().unwrap();
         assert_eq!(
-            (answer.opcode(), answer.tag(), answer.bhs[2]),
+            (answer.opcode(), answer.tag(), answer.header[2]),
             (op::LOGOUT_RESPONSE, tag, 0),
             "{answer:?}"
         );
@@ -345,121 +327,75 @@ impl Initiator {
 
     /// Sends the unsolicited data that [`Initiator::submit_without_unsolicited`] omitted.
     pub(crate) fn send_unsolicited(&mut self, tag: u32, command: &Command) {
-        self.send_data(tag, RESERVED, command.immediate, command.unsolicited);
+        self.send_data(tag, NO_TAG, command.unsolicited_range());
     }
 
     /// Sends a command with its immediate data; returns its task tag.
     pub(crate) fn submit_without_unsolicited(&mut self, command: &Command) -> u32 {
         let tag = self.tag();
-        let writes = !command.data.is_empty();
-        let expected = if writes { command.data.len() as u32 } else { command.reads };
-        let mut flags = command.attribute;
-        flags |= if command.unsolicited == 0 { 0x80 } else { 0 };
-        flags |= if command.reads > 0 { 0x40 } else { 0 };
-        flags |= if writes { 0x20 } else { 0 };
-        let pdu = Pdu::new(0x01, flags)
-            .lun(command.lun)
-            .put_u32(16, tag)
-            .put_u32(20, expected)
-            .put_u32(24, self.cmd_sn)
-            .put_u32(28, self.exp_stat_sn())
-            .put(32, &command.cdb)
-            .with(&command.data[..command.immediate]);
+        let task = command.task(tag);
+        self.send_numbered(task.request(command.attribute, &command.unsolicited_range()));
         self.cmd_sn += 1;
-        self.send(&pdu);
-        if writes {
-            self.writes.insert(tag, (command.lun, command.data.clone()));
-        }
+        self.tasks.insert(tag, task);
         tag
     }
 
-    /// Returns true until the status of the write `tag` has been received.
+    /// Returns true until the status of the command `tag` has been received.
     pub(crate) fn is_outstanding(&self, tag: u32) -> bool {
-        self.writes.contains_key(&tag)
+        self.tasks.contains_key(&tag)
     }
 
-    /// Sends `len` bytes of the data of write `tag`, starting at `offset`, as one sequence of Data-Out PDUs.
-    fn send_data(&mut self, tag: u32, target_transfer_tag: u32, offset: usize, len: usize) {
+    /// Sends a part of the data of write `tag` as one sequence of Data-Out PDUs.
+    fn send_data(&mut self, tag: u32, target_transfer_tag: u32, range: Range<usize>) {
         /// The most data bytes in one Data-Out PDU. Deliberately not a multiple of the block size.
         const STEP: usize = 20_004;
-        let (lun, data) = self.writes.get(&tag).cloned().unwrap_or_else(|| panic!("no write {tag}"));
-        for (i, part) in data[offset..offset + len].chunks(STEP).enumerate() {
-            let at = i * STEP;
-            let pdu = Pdu::new(0x05, if at + part.len() == len { 0x80 } else { 0 })
-                .lun(lun)
-                .put_u32(16, tag)
-                .put_u32(20, target_transfer_tag)
-                .put_u32(28, self.exp_stat_sn())
-                .put_u32(36, i as u32)
-                .put_u32(40, (offset + at) as u32)
-                .with(part);
-            self.send(&pdu);
+        let task = self.tasks.get(&tag).unwrap_or_else(|| panic!("no write {tag}"));
+        for pdu in Vec::from_iter(task.data_out(target_transfer_tag, range, STEP)) {
+            self.send_numbered(pdu);
         }
     }
 
     pub(crate) fn answer_r2t(&mut self, r2t: &Pdu) {
-        let (offset, len) = (r2t.u32_at(40), r2t.u32_at(44));
-        assert!(len <= self.max_burst, "an R2T for {len} bytes");
-        self.send_data(r2t.tag(), r2t.u32_at(20), offset as usize, len as usize);
+        self.send_data(r2t.tag(), r2t.u32_at(field::TRANSFER_TAG), task::requested(r2t));
     }
 
     /// Replies to a NOP-In, which also acknowledges the responses received so far.
     pub(crate) fn answer_ping(&mut self, ping: &Pdu) {
-        let answer = Pdu::new(0x40, 0x80)
-            .put_u32(16, RESERVED)
-            .put(20, &ping.bhs[20..24])
-            .put_u32(24, self.cmd_sn)
-            .put_u32(28, self.exp_stat_sn());
-        self.send(&answer);
+        self.send_numbered(request::ping_reply(ping));
     }
 
     /// Handles the PDUs of SCSI commands, SCSI events and pings. Returns any other PDU.
     fn take(&mut self, pdu: Pdu) -> Option<Pdu> {
-        let tag = pdu.tag();
-        let residual = |pdu: &Pdu| {
-            let count = pdu.u32_at(44);
-            let of = |bit: u8| if pdu.bhs[1] & bit != 0 { count } else { 0 };
-            (of(0x02), of(0x04))
-        };
         match pdu.opcode() {
             op::R2T if self.answers_r2t => self.answer_r2t(&pdu),
             op::R2T => self.r2ts.push(pdu),
-            op::NOP_IN if pdu.u32_at(20) != RESERVED && self.kept_pings.is_some() => {
+            op::NOP_IN if pdu.is_ping() && self.kept_pings.is_some() => {
                 self.kept_pings.as_mut().unwrap().push(pdu);
             }
-            op::NOP_IN if self.answers_pings && pdu.u32_at(20) != RESERVED => self.answer_ping(&pdu),
-            op::ASYNC_MESSAGE if pdu.bhs[36] == 0 => self.scsi_events.push(pdu),
+            op::NOP_IN if self.answers_pings && pdu.is_ping() => self.answer_ping(&pdu),
+            op::ASYNC_MESSAGE if pdu.header[36] == 0 => self.scsi_events.push(pdu),
             op::DATA_IN => {
-                let data = self.reads.entry(tag).or_default();
-                assert_eq!(pdu.u32_at(40) as usize, data.len(), "Data-In in order");
-                data.extend_from_slice(&pdu.data);
-                if pdu.bhs[1] & 1 != 0 {
-                    let (underflow, overflow) = residual(&pdu);
-                    let (status, sense) = (pdu.bhs[3], Vec::new());
-                    self.ended(tag, Answer { status, sense, data: Vec::new(), underflow, overflow });
+                // A command that the test has sent as a raw PDU has no task yet.
+                let raw = || Command { reads: u32::MAX, ..Command::new(&[]) }.task(pdu.tag());
+                let task = self.tasks.entry(pdu.tag()).or_insert_with(raw);
+                task.handle_data_in(&pdu).unwrap_or_else(|err| panic!("{err}: {pdu:?}"));
+                if pdu.has_status() {
+                    self.complete(&pdu, &[]);
                 }
             }
-            op::SCSI_RESPONSE => {
-                assert_eq!(pdu.bhs[2], 0, "{pdu:?}");
-                let sense = match pdu.data.get(..2) {
-                    Some(len) => {
-                        let len = usize::from(u16::from_be_bytes([len[0], len[1]]));
-                        pdu.data[2..2 + len].to_vec()
-                    }
-                    None => Vec::new(),
-                };
-                let (underflow, overflow) = residual(&pdu);
-                self.ended(tag, Answer { status: pdu.bhs[3], sense, data: Vec::new(), underflow, overflow });
-            }
+            op::SCSI_RESPONSE => self.complete(&pdu, sense(&pdu.data).expect("complete sense data")),
             _ => return Some(pdu),
         }
         None
     }
 
-    fn ended(&mut self, tag: u32, mut answer: Answer) {
-        answer.data = self.reads.remove(&tag).unwrap_or_default();
-        self.writes.remove(&tag);
-        assert!(self.answers.insert(tag, answer).is_none(), "two answers to one command");
+    fn complete(&mut self, pdu: &Pdu, sense: &[u8]) {
+        let (status, residual) = task::status(pdu).unwrap_or_else(|err| panic!("{err}: {pdu:?}"));
+        let underflow = if let Residual::Underflow(count) = residual { count } else { 0 };
+        let overflow = if let Residual::Overflow(count) = residual { count } else { 0 };
+        let data = self.tasks.remove(&pdu.tag()).map(|task| task.data).unwrap_or_default();
+        let answer = Answer { status, sense: sense.to_vec(), data, underflow, overflow };
+        assert!(self.answers.insert(pdu.tag(), answer).is_none(), "two answers to one command");
     }
 
     /// Processes incoming PDUs until the command with task tag `tag` completes, and returns its response.
@@ -485,7 +421,7 @@ impl Initiator {
             let pdu = self.receive().expect("an answer");
             match self.take(pdu) {
                 // This NOP-In only reopens the command window.
-                Some(pdu) if pdu.opcode() == op::NOP_IN && pdu.u32_at(20) == RESERVED => {}
+                Some(pdu) if pdu.opcode() == op::NOP_IN && !pdu.is_ping() => {}
                 Some(other) => panic!("{other:?} instead of an answer"),
                 None => {}
             }
@@ -517,27 +453,17 @@ impl Initiator {
     #[track_caller]
     pub(crate) fn ping(&mut self) {
         crate::clock::count_request();
-        let (tag, pdu) = self.nop_out();
-        self.send(&pdu);
+        let tag = self.tag();
+        self.send_numbered(request::ping(tag));
         let answer = self.expect_pdu(op::NOP_IN);
         assert_eq!(answer.tag(), tag);
     }
 
-    fn nop_out(&mut self) -> (u32, Pdu) {
-        let tag = self.tag();
-        let pdu = Pdu::new(0x40, 0x80)
-            .put_u32(16, tag)
-            .put_u32(20, RESERVED)
-            .put_u32(24, self.cmd_sn)
-            .put_u32(28, self.exp_stat_sn());
-        (tag, pdu)
-    }
-
     /// Whether the target still answers a ping. Discards any other pending PDUs.
     pub(crate) fn is_alive(&mut self) -> bool {
-        let (tag, pdu) = self.nop_out();
+        let tag = self.tag();
         // Ignore a send error, because the read below also detects a closed connection.
-        let _ = self.send_bytes(&pdu.encode());
+        let _ = self.send_bytes(&request::ping(tag).numbered(self.cmd_sn, self.exp_stat_sn()).encode());
         loop {
             match self.receive() {
                 Ok(pdu) if pdu.opcode() == op::NOP_IN && pdu.tag() == tag => return true,
@@ -594,14 +520,7 @@ impl Initiator {
     /// Like [`Initiator::submit_tmf`], with an explicit RefCmdSN.
     pub(crate) fn submit_tmf_for(&mut self, function: u8, lun: u16, referenced: u32, ref_cmd_sn: u32) -> u32 {
         let tag = self.tag();
-        let pdu = Pdu::new(0x42, 0x80 | function)
-            .lun(lun)
-            .put_u32(16, tag)
-            .put_u32(20, referenced)
-            .put_u32(24, self.cmd_sn)
-            .put_u32(28, self.exp_stat_sn())
-            .put_u32(32, ref_cmd_sn);
-        self.send(&pdu);
+        self.send_numbered(request::task_management(tag, function, lun, referenced, ref_cmd_sn));
         tag
     }
 
@@ -617,12 +536,12 @@ impl Initiator {
         let pdu = self.expect_pdu(op::TASK_MANAGEMENT_RESPONSE);
         assert_eq!(pdu.tag(), tag);
         assert!(self.answers.is_empty(), "answered: {:?}", self.answers);
-        (pdu.bhs[2], [pdu.bhs[8], pdu.bhs[9], pdu.bhs[10]])
+        (pdu.header[2], [pdu.header[8], pdu.header[9], pdu.header[10]])
     }
 
     #[track_caller]
     pub(crate) fn tmf(&mut self, function: u8, lun: u16) -> u8 {
-        let tag = self.submit_tmf(function, lun, RESERVED);
+        let tag = self.submit_tmf(function, lun, NO_TAG);
         self.tmf_answer(tag)
     }
 

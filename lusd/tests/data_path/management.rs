@@ -437,7 +437,7 @@ fn lu_reset_with_fast_abort_needs_no_write_data_and_notifies_other_affected_sess
     let begun = clock::now();
     assert_eq!(host.tmf(tmf::LOGICAL_UNIT_RESET, 0), COMPLETE);
     let message = other.expect_pdu(op::ASYNC_MESSAGE);
-    assert_eq!((message.bhs[36], message.bhs[9]), (TASK_TERMINATION, 0));
+    assert_eq!((message.header[36], message.header[9]), (TASK_TERMINATION, 0));
     assert!(clock::since(begun) < std::time::Duration::from_secs(60));
     // No asynchronous message goes to the session that sent the reset, to one without FastAbort, or to one without
     // tasks.

@@ -248,7 +248,11 @@ fn target_closes_the_connection_if_the_host_does_not_answer_an_r2t_in_time() {
     host.submit(&Command::write(0, &pattern(0, 4096)));
     assert!(matches!(host.receive(), Ok(pdu) if pdu.opcode() == crate::initiator::op::R2T));
     let message = host.expect_pdu(crate::initiator::op::ASYNC_MESSAGE);
-    assert_eq!(message.bhs[36..44], [2, 0, 0, 0, 0, 2, 0, 0], "connection dropped, with a Time2Wait of 2 s");
+    assert_eq!(
+        message.header[36..44],
+        [2, 0, 0, 0, 0, 2, 0, 0],
+        "connection dropped, with a Time2Wait of 2 s"
+    );
     assert_eq!(host.end(), Disconnect::Closed);
     gateway.wait_memory_freed();
 }

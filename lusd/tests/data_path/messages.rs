@@ -30,7 +30,7 @@ fn sense(asc: u8, ascq: u8) -> [u8; 20] {
 fn assert_scsi_event(host: &Initiator, received: &Pdu, stat_sn: u32, lun: u8, data: &[u8]) {
     let mut expected = header(host, stat_sn, lun, [0; 8]);
     expected[7] = data.len() as u8;
-    assert_eq!((&received.bhs[..], &received.data[..]), (&expected[..], data));
+    assert_eq!((&received.header[..], &received.data[..]), (&expected[..], data));
 }
 
 /// Pings the target and returns the SCSI events that arrived before the reply.
@@ -127,7 +127,7 @@ fn session_drop_is_announced_by_an_async_message() {
     let stat_sn = host.exp_stat_sn();
     gateway.service.tasks.sessions.close_target(TARGET);
     let received = host.expect_pdu(op::ASYNC_MESSAGE);
-    assert_eq!(received.bhs[..], header(&host, stat_sn, 0, [3, 0, 0, 0, 0, 7, 0, 0])[..]);
+    assert_eq!(received.header[..], header(&host, stat_sn, 0, [3, 0, 0, 0, 0, 7, 0, 0])[..]);
     assert!(received.data.is_empty());
     assert_eq!(host.end(), crate::initiator::Disconnect::Closed);
 }

@@ -169,8 +169,8 @@ fn logout_request_is_sent_once_and_io_continues_until_logout() {
     let mut host = gateway.session();
     gateway.service.tasks.sessions.ask_for_logout();
     let asked = host.receive().unwrap();
-    assert_eq!((asked.opcode(), asked.bhs[36]), (ASYNC_MESSAGE, LOGOUT_REQUEST));
-    assert_eq!(asked.bhs[42..44], lusd_iscsi_tcp::connection::LOGOUT_WITHIN_S.to_be_bytes(), "Parameter3");
+    assert_eq!((asked.opcode(), asked.header[36]), (ASYNC_MESSAGE, LOGOUT_REQUEST));
+    assert_eq!(asked.header[42..44], lusd_iscsi_tcp::connection::LOGOUT_WITHIN_S.to_be_bytes(), "Parameter3");
     host.run(&Command::read(0, 8)).good();
     gateway.service.tasks.sessions.ask_for_logout();
     host.logout();

@@ -219,7 +219,8 @@ fn numbers(to: SocketAddr, until: Instant) -> Vec<TcpStream> {
 /// data. Every 64th PDU instead declares a 16 MiB data segment, but ends after its basic header.
 fn lengths(to: SocketAddr, until: Instant) -> Vec<TcpStream> {
     let long = |i: u32| {
-        let mut bytes = Pdu::new(0x40, 0x80).put_u32(16, i).put_u32(20, u32::MAX).put_u32(24, 1).bhs.to_vec();
+        let mut bytes =
+            Pdu::new(0x40, 0x80).put_u32(16, i).put_u32(20, u32::MAX).put_u32(24, 1).header.to_vec();
         bytes[4] = 255;
         if i % 64 == 63 {
             bytes[5..8].fill(0xff);

@@ -140,7 +140,7 @@ fn commands_directly_behind_a_reset_follow_it_and_get_a_status() {
         let reset = host.submit_tmf(tmf::LOGICAL_UNIT_RESET, 0, u32::MAX);
         let tags: Vec<u32> = (0..WRITES).map(|i| host.submit(&write(i * 8, i))).collect();
         let response = host.expect_pdu(op::TASK_MANAGEMENT_RESPONSE);
-        assert_eq!((response.tag(), response.bhs[2]), (reset, 0));
+        assert_eq!((response.tag(), response.header[2]), (reset, 0));
         let answers: Vec<_> = tags.into_iter().map(|tag| host.answer(tag)).collect();
         assert_eq!(answers[0].code(), (6, 0x29, 3), "{answers:?}");
         assert!(answers[1..].iter().all(|answer| [0, TASK_ABORTED].contains(&answer.status)), "{answers:?}");

@@ -1,5 +1,10 @@
 //! Builders for SCSI commands, including how their write data is transferred.
 
+use std::ops::Range;
+
+use lus_load::iscsi::pdu::wire_lun;
+use lus_load::iscsi::task::{self, Task};
+
 /// A SCSI command to send.
 #[derive(Clone, Debug)]
 pub(crate) struct Command {
@@ -88,5 +93,17 @@ impl Command {
     pub(crate) fn all_immediate(self) -> Self {
         let len = self.data.len();
         self.immediate(len)
+    }
+
+    pub(super) fn unsolicited_range(&self) -> Range<usize> {
+        self.immediate..self.immediate + self.unsolicited
+    }
+
+    pub(super) fn task(&self, tag: u32) -> Task {
+        let (lun, read_len, write_data) = (wire_lun(self.lun), self.reads, self.data.clone().into());
+        Task::new(
+            tag,
+            task::Command { cdb: self.cdb, read_len, write_data, keeps_data: true, offset: 0, lun },
+        )
     }
 }
