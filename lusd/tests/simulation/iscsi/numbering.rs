@@ -4,11 +4,11 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::pdu::{Pdu, field};
+use lus_load::iscsi::pdu::{Pdu, field};
 
 pub(super) struct Numbering {
     /// 0 until the first connection has logged in.
-    pub(super) tsih: Cell<u32>,
+    pub(super) tsih: Cell<u16>,
     /// The next CmdSN. A command's task tag is its CmdSN.
     pub(super) cmd_sn: Cell<u32>,
     max_cmd_sn: Cell<u32>,
@@ -32,8 +32,8 @@ impl Default for Numbering {
 impl Numbering {
     /// Takes the numbers from a PDU that the target sent at `sent`.
     pub(super) fn update(&self, pdu: &Pdu, sent: Duration) {
-        self.max_cmd_sn.update(|known| known.max(pdu.get(field::MAX_CMD_SN)));
-        self.acknowledged.borrow_mut().entry(pdu.get(field::EXP_CMD_SN)).or_insert(sent);
+        self.max_cmd_sn.update(|known| known.max(pdu.u32_at(field::MAX_CMD_SN)));
+        self.acknowledged.borrow_mut().entry(pdu.u32_at(field::EXP_CMD_SN)).or_insert(sent);
     }
 
     /// Returns a new tag for a request that has no CmdSN of its own.

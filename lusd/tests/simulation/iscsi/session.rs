@@ -1,4 +1,5 @@
-//! A host's end of an iSCSI session, or of one of its connections. It also checks the target's PDUs against RFC 7143.
+//! A host's end of an iSCSI session, or of one of its connections. The protocol is that of `lus-load`, which checks
+//! the target's PDUs.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -8,7 +9,11 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::{bail, ensure};
 use bytes::{Bytes, BytesMut};
+use lus_load::iscsi::pdu::{NO_TAG, Pdu, field, op, wire_lun};
+use lus_load::iscsi::request::{self, TO_FULL_FEATURE_PHASE, tmf};
+use lus_load::iscsi::task::{Command, ORDERED, READ, SIMPLE, Task, requested};
 use lusd_tcp::stream::SimulatedStream;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep_until};
@@ -16,7 +21,6 @@ use tokio::time::{Instant, sleep_until};
 use super::cluster::{TARGET, host_name};
 use super::network::Socket;
 use super::numbering::Numbering;
-use super::pdu::{FINAL, NO_TAG, Pdu, field, opcode};
 use crate::sim::{Sim, report};
 
 /// The most data that a host sends in one PDU.
@@ -37,12 +41,11 @@ pub(super) struct Initiator {
 }
 
 /// A request that waits for its response.
-struct Task {
-    data: Bytes,
+struct Pending {
+    task: Task,
     sent_bytes: usize,
     /// When the last unsolicited byte reaches the target.
     unsolicited_end: Instant,
-    received: BytesMut,
     response: oneshot::Sender<Response>,
 }
 
@@ -64,10 +67,12 @@ pub(super) struct Session {
     initiator: Initiator,
     socket: Socket,
     pub(super) numbering: Rc<Numbering>,
+    /// The StatSN of the next status. `exp_stat_sn` is ahead of it after an early acknowledgement.
+    next_stat_sn: Cell<Option<u32>>,
     exp_stat_sn: Cell<u32>,
     /// When the target sent the newest status that the host has read.
     pub(super) last_status: Cell<Duration>,
-    tasks: RefCell<BTreeMap<u32, Task>>,
+    tasks: RefCell<BTreeMap<u32, Pending>>,
     paused_until: Cell<Instant>,
     withholds_until: Cell<Instant>,
     has_ended: Cell<bool>,
@@ -97,6 +102,7 @@ impl Session {
             initiator,
             socket,
             numbering,
+            next_stat_sn: Cell::new(None),
             exp_stat_sn: Cell::new(0),
             last_status: Cell::default(),
             tasks: RefCell::default(),
@@ -111,7 +117,6 @@ impl Session {
 
     /// Returns true if the login succeeds. The session may then have that many `connections`.
     pub(super) async fn log_in(&self, host: usize, isid: u32, connections: usize) -> bool {
-        const TO_FULL_FEATURE_PHASE: u8 = 0x87;
         let word = |value| if value { "Yes" } else { "No" };
         let mut keys =
             format!("InitiatorName={}\0TargetName={TARGET}\0SessionType=Normal\0", host_name(host));
@@ -124,11 +129,12 @@ impl Session {
                 word(self.initiator.initial_r2t),
             );
         }
-        let request = Pdu::new(opcode::LOGIN, TO_FULL_FEATURE_PHASE, 0, keys.into()).with(field::ISID, isid);
-        let request = request.with(field::TSIH, tsih).with(field::CID, u32::from(tsih != 0) << 16);
+        let [a, b, c, d] = isid.to_be_bytes();
+        let request =
+            request::login(TO_FULL_FEATURE_PHASE, [a, b, c, d, 0, 0], tsih, (tsih != 0).into(), &keys);
         let Some(response) = self.request(request).await else { return false };
-        self.numbering.tsih.set(response.get(field::TSIH));
-        response.get(field::LOGIN_STATUS) == 0
+        self.numbering.tsih.set(response.tsih());
+        response.u32_at(field::LOGIN_STATUS) == 0
     }
 
     /// Sends a command with its unsolicited data.
@@ -140,58 +146,46 @@ impl Session {
         data: Bytes,
         read_bytes: usize,
     ) -> Submitted {
-        const READ: u8 = 0x40;
-        const WRITE: u8 = 0x20;
-        const SIMPLE: u8 = 1;
-        const ORDERED: u8 = 2;
         let tag = self.numbering.cmd_sn.get();
         let immediate = if self.initiator.immediate_data { data.len().min(SEGMENT_BYTES) } else { 0 };
         let unsolicited = if self.initiator.initial_r2t { immediate } else { data.len().min(BURST_BYTES) };
-        let direction = if data.is_empty() { READ } else { WRITE };
-        let attribute = if is_ordered { ORDERED } else { SIMPLE };
-        let flags = direction | attribute | if unsolicited == immediate { FINAL } else { 0 };
-        let mut command = Pdu::new(opcode::COMMAND, flags, tag, data.slice(..immediate)).with_lun(lun);
-        command.header[field::CDB..][..cdb.len()].copy_from_slice(cdb);
-        let arrival = self.socket.next_arrival();
-        let end = self.send(command.with(field::TRANSFER_LENGTH, (data.len() + read_bytes) as u32));
+        let flags = if is_ordered { ORDERED } else { SIMPLE } | if data.is_empty() { READ } else { 0 };
+        let (lun, read_len) = (wire_lun(lun as u16), read_bytes as u32);
+        let command = Command { lun, read_len, write_data: data, keeps_data: true, ..Command::new(cdb) };
+        let (task, arrival) = (Task::new(tag, command), self.socket.next_arrival());
+        let end = self.send(task.request(flags, &(immediate..unsolicited)));
         self.numbering.cmd_sn.set(tag + 1);
-        let end = self.send_data(tag, NO_TAG, &data, immediate..unsolicited).unwrap_or(end);
-        Submitted { tag, arrival, response: self.expect(tag, data, unsolicited, end) }
+        let end = self.send_data(&task, NO_TAG, immediate..unsolicited).unwrap_or(end);
+        Submitted { tag, arrival, response: self.expect(tag, task, unsolicited, end) }
     }
 
     /// Sends ABORT TASK. Returns true if the target says that the task is gone.
     pub(super) async fn abort(&self, task: u32) -> bool {
-        const ABORT_TASK: u8 = 1;
         const COMPLETE_OR_NO_SUCH_TASK: [u8; 2] = [0, 1];
-        let tag = task | 1 << 30;
-        let request = Pdu::new(opcode::TASK_MANAGEMENT, FINAL | ABORT_TASK, tag, Bytes::new());
-        let response = self.request(request.with(field::REFERENCED_TAG, task).with(field::REF_CMD_SN, task));
+        let response = self.request(request::task_management(task | 1 << 30, tmf::ABORT_TASK, 0, task, task));
         response.await.is_some_and(|pdu| COMPLETE_OR_NO_SUCH_TASK.contains(&pdu.header[2]))
     }
 
     /// Sends LOGICAL UNIT RESET, or TARGET WARM RESET if there is no `lun`. Returns true if the function completes.
     pub(super) async fn reset(&self, lun: Option<usize>) -> bool {
-        const LOGICAL_UNIT_RESET: u8 = 5;
-        const TARGET_WARM_RESET: u8 = 6;
-        let function = if lun.is_some() { LOGICAL_UNIT_RESET } else { TARGET_WARM_RESET };
-        let request =
-            Pdu::new(opcode::TASK_MANAGEMENT, FINAL | function, self.numbering.immediate_tag(), Bytes::new());
-        let request = request.with_lun(lun.unwrap_or(0)).with(field::REFERENCED_TAG, NO_TAG);
+        let function = if lun.is_some() { tmf::LOGICAL_UNIT_RESET } else { tmf::TARGET_WARM_RESET };
+        let tag = self.numbering.immediate_tag();
+        let request = request::task_management(tag, function, lun.unwrap_or(0) as u16, NO_TAG, 0);
         self.request(request).await.is_some_and(|pdu| pdu.header[2] == 0)
     }
 
     /// Waits for the answer to a NOP-Out, which shows the target's ExpCmdSN and MaxCmdSN.
     pub(super) async fn ping(&self) {
         if !self.has_ended() {
-            let ping = Pdu::new(opcode::NOP_OUT, FINAL, self.numbering.immediate_tag(), Bytes::new());
-            self.request(ping.with(field::TRANSFER_TAG, NO_TAG)).await;
+            self.request(request::ping(self.numbering.immediate_tag())).await;
         }
     }
 
     /// Sends a PDU that is not a command. Returns its response, unless the session ends.
     async fn request(&self, request: Pdu) -> Option<Pdu> {
-        let (tag, arrival) = (request.get(field::TASK_TAG), self.send(request));
-        self.expect(tag, Bytes::new(), 0, arrival).await.ok().map(|(response, _)| response)
+        let (tag, arrival) = (request.tag(), self.send(request));
+        let task = Task::new(tag, Command::new(&[]));
+        self.expect(tag, task, 0, arrival).await.ok().map(|(response, _)| response)
     }
 
     /// Ignores all further PDUs for a task.
@@ -235,13 +229,12 @@ impl Session {
     fn expect(
         &self,
         tag: u32,
-        data: Bytes,
+        task: Task,
         sent_bytes: usize,
         unsolicited_end: Instant,
     ) -> oneshot::Receiver<Response> {
         let (response, receiver) = oneshot::channel();
-        let task = Task { data, sent_bytes, unsolicited_end, received: BytesMut::new(), response };
-        self.tasks.borrow_mut().insert(tag, task);
+        self.tasks.borrow_mut().insert(tag, Pending { task, sent_bytes, unsolicited_end, response });
         self.changed.notify_one();
         receiver
     }
@@ -249,33 +242,21 @@ impl Session {
     /// Sends a PDU with the current sequence numbers, and returns when it will have arrived.
     fn send(&self, pdu: Pdu) -> Instant {
         assert!(!self.has_ended(), "a host must not use a session that it has given up");
-        let cmd_sn = if pdu.header[0] == opcode::DATA_OUT { 0 } else { self.numbering.cmd_sn.get() };
-        let pdu = pdu.with(field::CMD_SN, cmd_sn).with(field::EXP_STAT_SN, self.exp_stat_sn.get());
-        let arrival = self.socket.send(pdu.encode());
+        let pdu = pdu.numbered(self.numbering.cmd_sn.get(), self.exp_stat_sn.get());
+        let arrival = self.socket.send(pdu.encode().into());
         self.note("sends", &pdu, arrival - Instant::now());
         arrival
     }
 
     fn note(&self, verb: &str, pdu: &Pdu, transit: Duration) {
-        let (id, start, tag) = (self.id, &pdu.header[..4], pdu.get(field::TASK_TAG));
+        let (id, start, tag) = (self.id, &pdu.header[..4], pdu.tag());
         self.sim
             .note(|| format!("    session {id} {verb} {start:02x?}, tag {tag:x}, {transit:?} in transit"));
     }
 
-    fn send_data(&self, tag: u32, transfer_tag: u32, data: &Bytes, range: Range<usize>) -> Option<Instant> {
-        let mut arrival = None;
-        for (data_sn, start) in (0..).zip(range.clone().step_by(SEGMENT_BYTES)) {
-            let end = range.end.min(start + SEGMENT_BYTES);
-            let pdu = Pdu::new(
-                opcode::DATA_OUT,
-                if end == range.end { FINAL } else { 0 },
-                tag,
-                data.slice(start..end),
-            );
-            let pdu = pdu.with(field::TRANSFER_TAG, transfer_tag).with(field::DATA_SN, data_sn);
-            arrival = Some(self.send(pdu.with(field::BUFFER_OFFSET, start as u32)));
-        }
-        arrival
+    /// Sends one sequence of Data-Out PDUs, and returns when it will have arrived.
+    fn send_data(&self, task: &Task, transfer_tag: u32, range: Range<usize>) -> Option<Instant> {
+        task.data_out(transfer_tag, range, SEGMENT_BYTES).map(|pdu| self.send(pdu)).last()
     }
 
     /// Handles the target's PDUs. Never returns, because dropping a dead host's socket would send a FIN.
@@ -287,7 +268,7 @@ impl Session {
             } else if self.paused_until.get() > Instant::now() {
                 sleep_until(self.paused_until.get()).await;
             } else if let Some(pdu) = Pdu::decode(&mut input) {
-                self.handle(pdu, sent);
+                self.report(self.handle(pdu, sent));
             } else if let Some((bytes, at)) = self.socket.receive(usize::MAX) {
                 input.extend_from_slice(&bytes);
                 sent = at;
@@ -301,75 +282,65 @@ impl Session {
         }
     }
 
+    fn report(&self, checked: anyhow::Result<()>) {
+        if let Err(violation) = checked {
+            report!(self.sim, Protocol, "session {}: {violation}", self.id);
+        }
+    }
+
     /// Handles a PDU that the target sent at `sent`.
-    fn handle(self: &Rc<Self>, pdu: Pdu, sent: Instant) {
-        const HAS_STATUS: u8 = 1;
+    fn handle(self: &Rc<Self>, pdu: Pdu, sent: Instant) -> anyhow::Result<()> {
         self.note("gets", &pdu, sent.elapsed());
-        let transfer_tag = pdu.get(field::TRANSFER_TAG);
         self.numbering.update(&pdu, self.sim.now() - sent.elapsed());
         match pdu.header[0] {
-            opcode::NOP_IN if pdu.get(field::TASK_TAG) != NO_TAG => self.complete(pdu, sent),
-            opcode::NOP_IN if transfer_tag == NO_TAG || !self.initiator.answers_pings => {}
-            opcode::NOP_IN => {
-                let reply = Pdu::new(opcode::NOP_OUT, FINAL, NO_TAG, Bytes::new());
-                self.send(reply.with(field::TRANSFER_TAG, transfer_tag));
+            op::NOP_IN if pdu.is_ping() && self.initiator.answers_pings => {
+                self.send(request::ping_reply(&pdu));
             }
-            opcode::R2T if self.withholds_until.get() > Instant::now() => {
-                let session = self.clone();
+            op::R2T if self.withholds_until.get() > Instant::now() => {
+                let (session, r2t) = (self.clone(), pdu.clone());
                 tokio::task::spawn_local(async move {
                     sleep_until(session.withholds_until.get()).await;
-                    session.answer_r2t(&pdu);
+                    session.report(session.answer_r2t(&r2t));
                 });
             }
-            opcode::R2T => self.answer_r2t(&pdu),
-            opcode::DATA_IN => {
-                if let Some(task) = self.tasks.borrow_mut().get_mut(&pdu.get(field::TASK_TAG)) {
-                    task.received.extend_from_slice(&pdu.data);
-                }
-                if pdu.header[1] & HAS_STATUS != 0 {
-                    self.complete(pdu, sent);
+            op::R2T => self.answer_r2t(&pdu)?,
+            op::DATA_IN => {
+                if let Some(pending) = self.tasks.borrow_mut().get_mut(&pdu.tag()) {
+                    pending.task.handle_data_in(&pdu)?;
                 }
             }
-            opcode::RESPONSE
-            | opcode::TASK_MANAGEMENT_RESPONSE
-            | opcode::LOGIN_RESPONSE
-            | opcode::ASYNC_MESSAGE => self.complete(pdu, sent),
-            _ => report!(self.sim, Protocol, "session {}: unexpected PDU {:02x?}", self.id, pdu.header),
+            op::NOP_IN
+            | op::SCSI_RESPONSE
+            | op::TASK_MANAGEMENT_RESPONSE
+            | op::LOGIN_RESPONSE
+            | op::ASYNC_MESSAGE => {}
+            _ => bail!("unexpected PDU {:02x?}", pdu.header),
         }
+        if pdu.has_status() { self.complete(pdu, sent) } else { Ok(()) }
     }
 
-    fn answer_r2t(&self, r2t: &Pdu) {
-        let (tag, mut tasks) = (r2t.get(field::TASK_TAG), self.tasks.borrow_mut());
-        let Some(task) = tasks.get_mut(&tag) else { return };
+    fn answer_r2t(&self, r2t: &Pdu) -> anyhow::Result<()> {
+        let mut tasks = self.tasks.borrow_mut();
+        let Some(Pending { task, sent_bytes, .. }) = tasks.get_mut(&r2t.tag()) else { return Ok(()) };
         if self.initiator.acknowledges_early {
-            self.exp_stat_sn.set(r2t.get(field::STAT_SN).wrapping_add(1));
+            self.exp_stat_sn.set(r2t.u32_at(field::STAT_SN).wrapping_add(1));
         }
-        let start = r2t.get(field::BUFFER_OFFSET) as usize;
-        if start != task.sent_bytes {
-            report!(
-                self.sim,
-                Protocol,
-                "session {}: R2T for offset {start} after {} bytes",
-                self.id,
-                task.sent_bytes
-            );
-        }
-        task.sent_bytes = start + r2t.get(field::DESIRED_LENGTH) as usize;
-        self.send_data(tag, r2t.get(field::TRANSFER_TAG), &task.data, start..task.sent_bytes);
+        task.handle_r2t(r2t, BURST_BYTES as u32)?;
+        let range = requested(r2t);
+        ensure!(range.start == *sent_bytes, "R2T for offset {} after {sent_bytes} bytes", range.start);
+        *sent_bytes = range.end;
+        self.send_data(task, r2t.u32_at(field::TRANSFER_TAG), range);
+        Ok(())
     }
 
-    fn complete(&self, pdu: Pdu, sent: Instant) {
+    fn complete(&self, pdu: Pdu, sent: Instant) -> anyhow::Result<()> {
         self.last_status.set(self.sim.now() - sent.elapsed());
-        self.exp_stat_sn.set(pdu.get(field::STAT_SN).wrapping_add(1));
-        let Some(task) = self.tasks.borrow_mut().remove(&pdu.get(field::TASK_TAG)) else { return };
-        if sent < task.unsolicited_end {
-            report!(
-                self.sim,
-                Protocol,
-                "session {}: response before the end of the unsolicited data",
-                self.id
-            );
-        }
-        let _ = task.response.send((pdu, task.received.freeze()));
+        let next = pdu.next_stat_sn(self.next_stat_sn.get())?;
+        self.next_stat_sn.set(Some(next));
+        self.exp_stat_sn.set(next);
+        let Some(pending) = self.tasks.borrow_mut().remove(&pdu.tag()) else { return Ok(()) };
+        let _ = pending.response.send((pdu, pending.task.data.into()));
+        ensure!(sent >= pending.unsolicited_end, "response before the end of the unsolicited data");
+        Ok(())
     }
 }
