@@ -16,7 +16,6 @@ mod history;
 mod host;
 pub(crate) mod network;
 mod numbering;
-mod pdu;
 mod scenarios;
 mod session;
 mod tests;
