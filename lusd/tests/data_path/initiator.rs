@@ -10,15 +10,19 @@ use bytes::BytesMut;
 pub(crate) use command::Command;
 use lus_load::iscsi::pdu::{NO_TAG, field, sense};
 pub(crate) use lus_load::iscsi::pdu::{Pdu, op};
+use lus_load::iscsi::request;
 pub(crate) use lus_load::iscsi::request::tmf;
-use lus_load::iscsi::request::{self, TO_FULL_FEATURE_PHASE};
 use lus_load::iscsi::task::{self, Residual, Task};
 
 use crate::gateway::TEST_TIMEOUT;
 
-// The path is explicit because the `hostile` test includes this file from another folder.
+// The paths are explicit because the `hostile` test includes this file from another folder.
 #[path = "initiator/command.rs"]
 mod command;
+#[path = "initiator/login.rs"]
+mod login;
+#[path = "initiator/management.rs"]
+mod management;
 
 /// How a connection ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -235,84 +239,6 @@ impl Initiator {
         let _ = self.stream.shutdown(std::net::Shutdown::Write);
     }
 
-    // ---- login, text, logout
-
-    /// Logs in with one request. Returns the response's keys, or its status class and detail on failure.
-    pub(crate) fn login(&mut self, host: &str, target: &str, keys: &str) -> Result<Vec<String>, (u8, u8)> {
-        let session = if target.is_empty() {
-            "SessionType=Discovery".to_owned()
-        } else {
-            format!("TargetName={target}")
-        };
-        self.send_login(&format!("InitiatorName={host}\0{session}\0{keys}"));
-        self.login_answer()
-    }
-
-    /// Sends one request of a multi-step login. Returns the response's keys, or its status on failure.
-    pub(crate) fn login_step(&mut self, flags: u8, text: &str) -> Result<Vec<String>, (u8, u8)> {
-        self.send_login_with(flags, text);
-        let answer = self.receive().expect("an answer to the login");
-        assert_eq!(answer.opcode(), op::LOGIN_RESPONSE);
-        match (answer.header[36], answer.header[37]) {
-            (0, 0) => {
-                assert_eq!(answer.header[1], flags, "the target accepts the requested stage");
-                Ok(answer.text())
-            }
-            status => Err(status),
-        }
-    }
-
-    pub(crate) fn send_login(&mut self, text: &str) {
-        self.send_login_with(TO_FULL_FEATURE_PHASE, text);
-    }
-
-    fn send_login_with(&mut self, flags: u8, text: &str) {
-        self.send(&request::login(flags, self.isid, self.tsih, self.cid, text).numbered(self.cmd_sn, 0));
-    }
-
-    pub(crate) fn login_answer(&mut self) -> Result<Vec<String>, (u8, u8)> {
-        let answer = self.receive().expect("an answer to the login");
-        assert_eq!(answer.opcode(), op::LOGIN_RESPONSE);
-        if answer.header[36] != 0 {
-            return Err((answer.header[36], answer.header[37]));
-        }
-        assert_eq!(answer.header[1], TO_FULL_FEATURE_PHASE, "the login is done with one request");
-        self.tsih = answer.tsih();
-        assert_ne!(self.tsih, 0, "TSIH");
-        let text = answer.text();
-        if let Some(value) = text.iter().find_map(|pair| pair.strip_prefix("MaxBurstLength=")) {
-            // Keep the old MaxBurstLength if the value is not a number. A discovery session gets "Irrelevant".
-            self.max_burst = value.parse().unwrap_or(self.max_burst);
-        }
-        Ok(text)
-    }
-
-    /// Sends `SendTargets=value` and returns the response's keys.
-    pub(crate) fn send_targets(&mut self, value: &str) -> Vec<String> {
-        let tag = self.tag();
-        self.send_numbered(request::send_targets(tag, value));
-        self.cmd_sn += 1;
-        let answer = self.receive().unwrap();
-        assert_eq!(
-            (answer.opcode(), answer.tag(), answer.header[1]),
-            (op::TEXT_RESPONSE, tag, 0x80),
-            "{answer:?}"
-        );
-        answer.text()
-    }
-
-    /// Logs the session out, and asserts that the next PDU is a successful logout response.
-    pub(crate) fn logout(&mut self) {
-        let tag = self.tag();
-        self.send_numbered(request::logout(tag));
-        let answer = self.receive().unwrap();
-        assert_eq!(
-            (answer.opcode(), answer.tag(), answer.header[2]),
-            (op::LOGOUT_RESPONSE, tag, 0),
-            "{answer:?}"
-        );
-    }
-
     // ---- commands
 
     /// Sends a command with its immediate and unsolicited data; returns its task tag.
@@ -507,48 +433,6 @@ impl Initiator {
     #[track_caller]
     pub(crate) fn fails(&mut self, command: &Command) -> (u8, u8, u8) {
         self.run(command).code()
-    }
-
-    // ---- task management
-
-    /// Sends an immediate task management function (TMF); returns its task tag.
-    pub(crate) fn submit_tmf(&mut self, function: u8, lun: u16, referenced: u32) -> u32 {
-        let cmd_sn = self.cmd_sn;
-        self.submit_tmf_for(function, lun, referenced, cmd_sn)
-    }
-
-    /// Like [`Initiator::submit_tmf`], with an explicit RefCmdSN.
-    pub(crate) fn submit_tmf_for(&mut self, function: u8, lun: u16, referenced: u32, ref_cmd_sn: u32) -> u32 {
-        let tag = self.tag();
-        self.send_numbered(request::task_management(tag, function, lun, referenced, ref_cmd_sn));
-        tag
-    }
-
-    /// Waits for a TMF response, and asserts that no command completed before it.
-    #[track_caller]
-    pub(crate) fn tmf_answer(&mut self, tag: u32) -> u8 {
-        self.tmf_answer_with(tag).0
-    }
-
-    /// As [`Initiator::tmf_answer`], with the additional response information (RFC 7144 5.3).
-    #[track_caller]
-    pub(crate) fn tmf_answer_with(&mut self, tag: u32) -> (u8, [u8; 3]) {
-        let pdu = self.expect_pdu(op::TASK_MANAGEMENT_RESPONSE);
-        assert_eq!(pdu.tag(), tag);
-        assert!(self.answers.is_empty(), "answered: {:?}", self.answers);
-        (pdu.header[2], [pdu.header[8], pdu.header[9], pdu.header[10]])
-    }
-
-    #[track_caller]
-    pub(crate) fn tmf(&mut self, function: u8, lun: u16) -> u8 {
-        let tag = self.submit_tmf(function, lun, NO_TAG);
-        self.tmf_answer(tag)
-    }
-
-    #[track_caller]
-    pub(crate) fn abort(&mut self, lun: u16, task: u32) -> u8 {
-        let tag = self.submit_tmf(tmf::ABORT_TASK, lun, task);
-        self.tmf_answer(tag)
     }
 }
 
