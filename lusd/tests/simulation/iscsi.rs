@@ -6,7 +6,6 @@
 mod barriers;
 mod host;
 mod numbering;
-mod pdu;
 mod scenarios;
 mod session;
 mod tests;
