@@ -9,7 +9,8 @@
 //! | [`REPLY_TIMEOUT`] | the last reply from an OSD | a client whose connections are dead |
 //! | [`BACKLOG_TIMEOUT`] | the ping | everything else |
 //!
-//! The first two exclude the time in which the process [waited for a CPU](super::cpu_waits).
+//! The first two exclude the time in which the process [waited for a CPU](super::cpu_waits). Once a component is
+//! stuck, only progress ends that finding.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -67,11 +68,13 @@ struct Outstanding {
     ran: Instant,
     /// The start of the time in which no OSD was seen to reply to the component.
     replied: Instant,
+    /// True if the last check found the component stuck.
+    is_stuck: bool,
 }
 
 impl Outstanding {
     fn new(now: Instant) -> Self {
-        Self { asked: now, ran: now, replied: now }
+        Self { asked: now, ran: now, replied: now, is_stuck: false }
     }
 }
 
@@ -93,8 +96,16 @@ struct PingState {
 }
 
 impl PingState {
+    /// The outstanding ping, unless the component is stuck. More time for a stuck component would look like a recovery,
+    /// and the watchdog would forget the images that have hung it.
+    fn extendable(&mut self) -> Option<&mut Outstanding> {
+        self.ping.as_mut().filter(|ping| !ping.is_stuck)
+    }
+
     fn restart(&mut self, now: Instant) {
-        self.ping = self.ping.map(|_| Outstanding::new(now));
+        if let Some(ping) = self.extendable() {
+            *ping = Outstanding::new(now);
+        }
     }
 
     fn has_timed_out(&self, now: Instant) -> bool {
@@ -240,7 +251,7 @@ impl PingTracker {
 
     /// Extends the timeouts by `time`, in which the process waited for a CPU.
     pub(super) fn record_cpu_wait(&mut self, time: Duration, now: Instant) {
-        for ping in self.pulses.values_mut().filter_map(|pulse| pulse.ping.as_mut()) {
+        for ping in self.pulses.values_mut().filter_map(PingState::extendable) {
             (ping.ran, ping.replied) = (now.min(ping.ran + time), now.min(ping.replied + time));
         }
     }
@@ -284,8 +295,14 @@ impl PingTracker {
             Component::Data(_) => pulse.has_timed_out(now) && alone(pulse),
             Component::Control | Component::Monitors => false,
         });
+        let stuck = stuck.map(|(who, _)| who.clone());
+        for (who, pulse) in &mut self.pulses {
+            if let Some(ping) = &mut pulse.ping {
+                ping.is_stuck = stuck.as_ref() == Some(who);
+            }
+        }
         Findings {
-            stuck: stuck.map(|(who, _)| who.clone()),
+            stuck,
             isolation: (now.saturating_duration_since(self.heard) >= PING_TIMEOUT)
                 .then_some(Isolation::RadosSilent),
             cut: now.saturating_duration_since(self.heard) >= CUT_THRESHOLD,

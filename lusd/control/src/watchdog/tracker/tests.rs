@@ -211,3 +211,24 @@ fn daemon_whose_pings_are_all_backlogged_is_not_cut_off_while_other_operations_c
         assert_eq!(tracker.osd_silence(now).is_some(), second == 13);
     }
 }
+
+#[test]
+fn stuck_client_stays_stuck_through_an_overload_until_its_callbacks_run() {
+    let begun = Instant::now();
+    let at = |seconds| begun + Duration::from_secs(seconds);
+    let mut tracker = PingTracker::new(begun);
+    tracker.start_ping(&data(), begun);
+    for second in 1..=3 {
+        tracker.start_ping(&Component::Control, at(second));
+        tracker.answered(&Component::Control, at(second));
+        assert_eq!(tracker.check(at(second), 0).stuck.is_some(), second == 3);
+    }
+    tracker.record_cpu_wait(Duration::from_secs(2), at(4));
+    assert_eq!(tracker.check(at(4), 0).stuck, Some(data()), "after a wait for a CPU");
+    tracker.start_ping(&Component::Control, at(4));
+    assert_eq!(tracker.check(at(6), 0).stuck, Some(data()), "after a stall of the watchdog");
+    tracker.answered(&Component::Control, at(7));
+    assert_eq!(tracker.check(at(7), 0).stuck, Some(data()), "after a stall of RADOS");
+    tracker.callback_ran(&data(), at(8));
+    assert_eq!(tracker.check(at(8), 0).stuck, None);
+}
