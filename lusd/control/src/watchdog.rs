@@ -20,7 +20,7 @@
 //!
 //! If the watchdog itself was stalled, it restarts all timeouts, because it knows nothing about the gap. The data
 //! clients' timeouts also restart when the control client responds after a long delay: RADOS was stalled, and clients
-//! resume one by one.
+//! resume one by one. Neither restart applies to a component that is already stuck.
 //!
 //! [`PING_TIMEOUT`]: lus_map::liveness::limits::PING_TIMEOUT
 

@@ -290,19 +290,17 @@ impl PingTracker {
             (Some(ping), Some(answered)) => answered > ping.asked,
             _ => false,
         };
-        let stuck = self.pulses.iter().find(|(who, pulse)| match who {
-            Component::Shard(_) => pulse.has_timed_out(now),
-            Component::Data(_) => pulse.has_timed_out(now) && alone(pulse),
-            Component::Control | Component::Monitors => false,
-        });
-        let stuck = stuck.map(|(who, _)| who.clone());
         for (who, pulse) in &mut self.pulses {
-            if let Some(ping) = &mut pulse.ping {
-                ping.is_stuck = stuck.as_ref() == Some(who);
-            }
+            let is_stuck = match who {
+                Component::Shard(_) => pulse.has_timed_out(now),
+                Component::Data(_) => pulse.has_timed_out(now) && alone(pulse),
+                Component::Control | Component::Monitors => false,
+            };
+            pulse.ping = pulse.ping.map(|ping| Outstanding { is_stuck, ..ping });
         }
+        let stuck = self.pulses.iter().find(|(_, pulse)| pulse.ping.is_some_and(|ping| ping.is_stuck));
         Findings {
-            stuck,
+            stuck: stuck.map(|(who, _)| who.clone()),
             isolation: (now.saturating_duration_since(self.heard) >= PING_TIMEOUT)
                 .then_some(Isolation::RadosSilent),
             cut: now.saturating_duration_since(self.heard) >= CUT_THRESHOLD,

@@ -218,11 +218,13 @@ fn stuck_client_stays_stuck_through_an_overload_until_its_callbacks_run() {
     let at = |seconds| begun + Duration::from_secs(seconds);
     let mut tracker = PingTracker::new(begun);
     tracker.start_ping(&data(), begun);
+    tracker.start_ping(&Component::Shard(0), begun);
     for second in 1..=3 {
         tracker.start_ping(&Component::Control, at(second));
         tracker.answered(&Component::Control, at(second));
         assert_eq!(tracker.check(at(second), 0).stuck.is_some(), second == 3);
     }
+    tracker.answered(&Component::Shard(0), at(4));
     tracker.record_cpu_wait(Duration::from_secs(2), at(4));
     assert_eq!(tracker.check(at(4), 0).stuck, Some(data()), "after a wait for a CPU");
     tracker.start_ping(&Component::Control, at(4));
