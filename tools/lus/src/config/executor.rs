@@ -69,7 +69,7 @@ impl Executor<'_> {
                 done.to_detach.push(name.clone());
                 false
             });
-            let logins = logins_for(session, &batch).await?;
+            let logins = logins_for(session, &batch, self.source).await?;
             let changed = session.change(|map, origin| {
                 with_limits(map, batch.change(map, origin, &logins, &why)?, self.limits)
             });
@@ -120,15 +120,18 @@ fn access_changes(batch: &Batch) -> String {
 }
 
 /// Reads the logins that decide whether the batch may reuse a LUN number, as `lus lun map` does.
-async fn logins_for(session: &Session, batch: &Batch) -> Result<Logins> {
+async fn logins_for(session: &Session, batch: &Batch, source: Source<'_>) -> Result<Logins> {
     let targets = batch.steps.iter().filter_map(|step| match &step.op {
         Op::Map { target, .. } | Op::Join(target, ..) => Some(target.clone()),
         _ => None,
     });
     let targets: Vec<Iqn> = targets.collect::<BTreeSet<_>>().into_iter().collect();
-    let map = session.load_or_create_map().await?;
-    for target in targets.iter().filter(|target| map.quarantined_luns(target).next().is_some()) {
-        lun::quarantine_logins(session, target).await?;
+    // An import was checked against the reports that had arrived, and needs no later ones.
+    if matches!(source, Source::Apply(_)) {
+        let map = session.load_or_create_map().await?;
+        for target in targets.iter().filter(|target| map.quarantined_luns(target).next().is_some()) {
+            lun::quarantine_logins(session, target).await?;
+        }
     }
     session.logins(&targets).await
 }
