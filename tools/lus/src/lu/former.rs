@@ -329,7 +329,7 @@ mod tests {
     fn every_setting_is_stored_in_the_released_format_and_returns() {
         let stored = concat!(
             r#""read_only":true,"iops":1,"bandwidth":2,"read_iops":3,"write_iops":4,"read_bandwidth":5,"#,
-            r#""write_bandwidth":6,"burst_s":7,"detect_zeroes":true,"schedules":[[3600,8]],"location":"east","pin":"a"}"#
+            r#""write_bandwidth":6,"burst_s":7,"detect_zeroes":true,"schedules":[[3600,8]],"location":"datacenter=east","pin":"a"}"#
         );
         let [iops, bandwidth, read_iops, write_iops, read_bandwidth, write_bandwidth] =
             [1, 2, 3, 4, 5, 6].map(NonZeroU64::new);
@@ -346,7 +346,7 @@ mod tests {
             },
             detect_zeroes: true,
             schedules: vec![(Interval::from_seconds(3600).unwrap(), 8)],
-            location: Some("east".parse().unwrap()),
+            location: Some("datacenter=east".parse().unwrap()),
             pin: Some("a".parse().unwrap()),
         };
         let former = Former::of(with_lu(&empty(), 1).lu(&lu_id(1)).unwrap(), &settings, "12ab");
