@@ -49,7 +49,7 @@ impl fmt::Debug for End {
     }
 }
 
-/// What a command does with which extents.
+/// The operation of a command, and its extents.
 #[derive(Clone, Debug)]
 pub(crate) enum Io {
     None,
