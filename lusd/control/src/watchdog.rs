@@ -40,6 +40,7 @@ use tokio::time::{Instant, MissedTickBehavior};
 use tracing::{error, info, warn};
 
 use self::cpu_waits::CpuWaits;
+use self::suspects::{Action, Suspects};
 use self::tracker::{Component, Findings, GAP, Isolation, LARGE_CLIENT_TIMEOUT, PING_INTERVAL, PingTracker};
 use crate::links::PeerLinks;
 use crate::map::register::{self, EndReason};
@@ -47,14 +48,11 @@ use crate::rados::clients::{DataClient, DataClients};
 use crate::rados::{PingReply, Rados};
 
 pub mod cpu_waits;
+mod suspects;
 mod tracker;
 
 /// How often the ping timeouts are checked.
 const TICK: Duration = Duration::from_millis(250);
-
-/// How long a RADOS client may stay hung in opening an image before the daemon restarts itself. The restart is needed
-/// because a lone daemon has no peer to declare it down.
-const HUNG_AFTER: Duration = Duration::from_secs(2);
 
 /// How long the monitors may be silent before health reports that. librados takes a while to try another monitor, but
 /// the daemon cannot fence meanwhile.
@@ -101,7 +99,7 @@ impl Watchdog {
     /// Runs until this daemon instance has to end: either it was declared down or fenced while RADOS was unreachable,
     /// or an image has hung a data client.
     pub async fn run(self) -> EndReason {
-        let mut suspects: Option<(Vec<LuId>, Instant)> = None;
+        let mut suspects = None;
         let mut pulses = PingTracker::new(Instant::now());
         let (mut pings, mut callback_pings) = (JoinSet::new(), JoinSet::new());
         let mut cpu_waits = None;
@@ -163,20 +161,8 @@ impl Watchdog {
             found.isolation =
                 self_isolated.or(found.isolation).or(lacks_osds.then_some(Isolation::OsdsSilent));
             self.check_monitors(&pulses, now);
-            match (&found.stuck, &suspects) {
-                (Some(Component::Data(addr)), None) if found.stuck != findings.stuck => {
-                    let mut lus = self.clients.opening_in(addr);
-                    lus.sort();
-                    suspects = self.mark(&lus, true).await.then(|| (lus, Instant::now()));
-                }
-                (Some(Component::Data(addr)), Some((_, since))) if since.elapsed() >= HUNG_AFTER => {
-                    return EndReason::Hung(addr.clone());
-                }
-                (None, Some((lus, _))) => {
-                    self.mark(lus, false).await;
-                    suspects = None;
-                }
-                _ => {}
+            if let Some(reason) = self.check_suspects(&mut suspects, &findings, &found).await {
+                return reason;
             }
             self.act_on_findings(&findings, &found, &pulses, now);
             if let Some(peers) = &self.peers {
@@ -253,12 +239,32 @@ impl Watchdog {
         }
     }
 
-    /// Marks LUs in the map as suspected of hanging a RADOS client, or clears the marks. Returns false if `lus` is
-    /// empty or the update failed. A slow update continues in the background, because the watchdog must not stall.
-    async fn mark(&self, lus: &[LuId], suspect: bool) -> bool {
-        if lus.is_empty() {
-            return false;
+    /// Marks the images that a stuck data client was opening, and clears the marks if it recovers. Returns a reason if the
+    /// daemon has to restart.
+    async fn check_suspects(
+        &self,
+        suspects: &mut Option<Suspects>,
+        before: &Findings,
+        found: &Findings,
+    ) -> Option<EndReason> {
+        if found.stuck.is_none() {
+            self.mark(&suspects.take()?.lus, false).await;
         }
+        let Some(Component::Data(addr)) = &found.stuck else { return None };
+        if suspects.is_none() && found.stuck != before.stuck {
+            *suspects = Suspects::new(self.clients.opening_in(addr));
+        }
+        let suspects = suspects.as_mut()?;
+        let action = suspects.tick();
+        if action == Action::Mark && self.mark(&suspects.lus, true).await {
+            suspects.set_marked();
+        }
+        (action == Action::Restart).then(|| EndReason::Hung(addr.clone()))
+    }
+
+    /// Marks LUs in the map as suspected of hanging a RADOS client, or clears the marks. Returns false if the update
+    /// failed. A slow update continues in the background, because the watchdog must not stall.
+    async fn mark(&self, lus: &[LuId], suspect: bool) -> bool {
         let (store, lus) = (self.store.clone(), lus.to_vec());
         let update = tokio::spawn(async move {
             let updated = store.update(|map, origin| operation::suspect(map, origin, &lus, suspect)).await;
