@@ -23,7 +23,7 @@ use crate::cluster::session::Session;
 #[derive(Clone, Copy)]
 pub(super) enum Source<'a> {
     Apply(&'a Path),
-    /// An import prints no progress, and continues if a daemon does not acknowledge the secrets.
+    /// An import prints no progress.
     Import(&'a Path),
 }
 
@@ -81,13 +81,13 @@ impl Executor<'_> {
         Ok(done)
     }
 
-    /// Stores the CHAP secrets. An apply waits until every daemon has them, because a daemon without them would admit a
-    /// new host without CHAP.
+    /// Stores the CHAP secrets and waits until every daemon has them, because a daemon without them would admit a new
+    /// host without CHAP.
     async fn store_chap(&self, session: &Session) -> Result<()> {
         let start = Instant::now();
         while !self.chap.is_empty() {
             let missing = session.change_secrets(|secrets| secrets.with_changes(self.chap).map(Some)).await?;
-            if missing == 0 || matches!(self.source, Source::Import(_)) {
+            if missing == 0 {
                 break;
             }
             if start.elapsed() >= ACK_TIMEOUT {
