@@ -268,6 +268,10 @@ codes! {
         "a snapshot failed because earlier writes did not complete within 30 seconds; if it was a mirror snapshot, the copy at the \
          other site is falling behind", "raise or remove the image's rbd_qos_* limits, or repair the slow pool; the warning ends \
          with the disk's next snapshot, or after a day";
+    MirrorUnchecked "LUS_MIRROR_UNCHECKED" Warn, "1 disk's mirror cannot be checked", "{} disks' mirrors cannot be checked",
+        "the owner cannot check whether a first copy or resync has started before the OSDs trimmed the removed snapshots",
+        "fix the error that lus health detail names, and the warning ends within two minutes; if a first copy or resync \
+         ran meanwhile, resync the disk";
     SnapshotLeftover "LUS_SNAPSHOT_LEFTOVER" Warn, "1 incomplete snapshot cannot be removed", "{} incomplete snapshots cannot be removed",
         "a group snapshot or scheduled snapshot was interrupted while it was created or removed, and the leader cannot clean it up", "put its \
          disks back into service, flatten its clones and let mirroring catch up, or remove it with lus lu group snap rm";

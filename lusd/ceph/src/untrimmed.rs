@@ -105,8 +105,9 @@ fn split_by_queue(ids: impl Iterator<Item = u64>, queue: Option<&[Range<u64>]>) 
 
 impl Image {
     /// Marks the image for a resync whenever a full copy meets an untrimmed snapshot. The image's owner runs this, and drops
-    /// the future before it closes the image. `pool` is the image's pool.
-    pub async fn watch_full_copies(&self, pool: &Pool) {
+    /// the future before it closes the image. `pool` is the image's pool. While the check keeps failing, `on_failure` is
+    /// called about once a minute or more often.
+    pub async fn watch_full_copies(&self, pool: &Pool, on_failure: impl Fn(&Error)) {
         let (mut updates, mut has_failed) = (self.watch_update(), false);
         loop {
             let result = self.watch_until_trimmed(pool, &mut updates).await;
@@ -115,6 +116,7 @@ impl Image {
             if let Err(error) = result {
                 if is_repeated {
                     tracing::warn!("cannot check the mirror for an early full copy, retrying: {error}");
+                    on_failure(&error);
                 }
                 sleep(TRIM_POLL).await;
             } else if updates.next().await.is_none() {

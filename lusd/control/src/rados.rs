@@ -188,7 +188,7 @@ pub trait ImageSnapshots: Send + Sync + 'static {
     }
 
     /// Returns a task that marks the image for a resync if a full copy meets an untrimmed snapshot. It keeps the image open.
-    fn watch_full_copies(&self) -> Option<Boxed<'static, ()>> {
+    fn watch_full_copies(&self, _on_failure: Box<dyn Fn(&Error) + Send>) -> Option<Boxed<'static, ()>> {
         None
     }
 

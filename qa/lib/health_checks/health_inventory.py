@@ -112,6 +112,7 @@ CAUSES = (
     Cause("LUS_MIRROR_RESYNC", "a full copy with an untrimmed snapshot", "qa/checks/second-copies", "first_copy_is_early"),
     Cause("LUS_MIRROR_RESYNC", "the forced removal of a snapshot", "qa/checks/second-copies", "peer_is_down"),
     Cause("LUS_SCHEDULE_RETENTION", "an expired snapshot is not mirrored yet", "qa/checks/second-copies", "schedule_waits"),
+    Cause("LUS_MIRROR_UNCHECKED", "the image's header is damaged", "qa/checks/second-copies", "check_fails"),
     Cause("LUS_SNAPSHOT_REFUSED", "RBD's limits delay earlier writes", "qa/checks/second-copies", "snapshot_is_refused"),
     Cause("LUS_IMAGE_TWICE", "a promotion by force", "qa/checks/site", "come_back"),
     Cause("LUS_HOST_REFUSED", "a wrong secret", DISKS, "hosts_misconfigured"),

@@ -419,9 +419,9 @@ impl ImageSnapshots for CephSnapshots {
         Box::pin(self.pool.is_clone_without_snapshots(self.image.id()))
     }
 
-    fn watch_full_copies(&self) -> Option<Boxed<'static, ()>> {
+    fn watch_full_copies(&self, on_failure: Box<dyn Fn(&Error) + Send>) -> Option<Boxed<'static, ()>> {
         let (image, pool) = (self.image.clone(), self.pool.clone());
-        Some(Box::pin(async move { image.watch_full_copies(&pool).await }))
+        Some(Box::pin(async move { image.watch_full_copies(&pool, on_failure).await }))
     }
 
     fn refusals(&self) -> Option<tokio::sync::watch::Receiver<bool>> {
