@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use lus_map::access::{Ended, with_limits};
 use lus_map::secrets::TlsChange;
-use lus_map::{Chap, HostKey, Iqn, Logins, LuName, Subject};
+use lus_map::{Chap, HostKey, Iqn, Logins, LuName, LusMap, Secrets, Subject};
 use lus_spec::{Action, Batch, Op};
 use lusd_ceph::Errno;
 
@@ -31,6 +31,8 @@ pub(super) enum Source<'a> {
 pub(super) struct Executor<'a> {
     pub(super) source: Source<'a>,
     pub(super) chap: &'a [(Subject, Option<Chap>)],
+    /// The result of [`uses_stored_chap`].
+    pub(super) uses_stored_chap: bool,
     pub(super) tls_keys: &'a [(HostKey, TlsChange)],
     /// The subjects whose secrets the caller removes afterwards. Their events are recorded with the others.
     pub(super) removed_later: Vec<Subject>,
@@ -53,7 +55,8 @@ impl Executor<'_> {
             Source::Apply(file) => ("apply", format!("apply -i {}", file.display()), true),
             Source::Import(file) => ("import", format!("import {}", file.display()), false),
         };
-        self.store_chap(session).await?;
+        let needs_chap = self.uses_stored_chap || !self.chap.is_empty();
+        let missing = if needs_chap { store_chap(session, self.chap).await? } else { 0 };
         store_tls_keys(session, self.tls_keys).await?;
         let of_tls =
             self.tls_keys.iter().map(|(it, _)| Subject::Host(it.target.clone(), it.initiator.clone()));
@@ -61,6 +64,7 @@ impl Executor<'_> {
         let mut done = Executed { modified: !subjects.is_empty(), to_detach: Vec::new() };
         // An interrupted command would not see these changes again.
         auth::record_events(session, subjects.into_iter().chain(self.removed_later), verb).await;
+        await_daemons(session, missing).await?;
         let mut progress = Progress::new("changing the map", batches.iter().map(|it| it.steps.len()).sum());
         for mut batch in batches {
             let (steps, why) = (batch.steps.len(), format!("{command}{}", access_changes(&batch)));
@@ -80,24 +84,40 @@ impl Executor<'_> {
         }
         Ok(done)
     }
+}
 
-    /// Stores the CHAP secrets and waits until every daemon has them, because a daemon without them would admit a new
-    /// host without CHAP.
-    async fn store_chap(&self, session: &Session) -> Result<()> {
-        let start = Instant::now();
-        while !self.chap.is_empty() {
-            let missing = session.change_secrets(|secrets| secrets.with_changes(self.chap).map(Some)).await?;
-            if missing == 0 {
-                break;
-            }
-            if start.elapsed() >= ACK_TIMEOUT {
-                let why = format!("{} did not acknowledge the new CHAP secrets", count(missing, "daemon"));
-                return Err(Failure::new(Errno::EAGAIN, why));
-            }
-            tokio::time::sleep(Duration::from_millis(250)).await;
-        }
-        Ok(())
+/// Whether the map admits the logins that the subject's secret protects.
+pub(super) fn is_in_use(map: &LusMap, subject: &Subject) -> bool {
+    match subject {
+        Subject::Discovery => true,
+        Subject::Target(target) => map.target(target).is_some(),
+        Subject::Host(target, host) => map.admits(target, host),
     }
+}
+
+/// Whether a new target or host has a secret that is already stored. An interrupted command may have stored it, without
+/// the daemons' acknowledgement.
+pub(super) fn uses_stored_chap(stored: &Secrets, before: &LusMap, after: &LusMap) -> bool {
+    stored.iter().any(|(subject, _)| is_in_use(after, subject) && !is_in_use(before, subject))
+}
+
+/// Stores a new version of the secrets, even without `changes`. Returns how many daemons did not acknowledge it.
+async fn store_chap(session: &Session, changes: &[(Subject, Option<Chap>)]) -> Result<usize> {
+    session.change_secrets(|secrets| secrets.with_changes(changes).map(Some)).await
+}
+
+/// Waits for the daemons that watch the secrets, because a daemon without them would admit a new host without CHAP.
+async fn await_daemons(session: &Session, mut missing: usize) -> Result<()> {
+    let start = Instant::now();
+    while missing > 0 {
+        if start.elapsed() >= ACK_TIMEOUT {
+            let why = format!("{} did not acknowledge the new CHAP secrets", count(missing, "daemon"));
+            return Err(Failure::new(Errno::EAGAIN, why));
+        }
+        tokio::time::sleep(Duration::from_millis(250)).await;
+        missing = store_chap(session, &[]).await?;
+    }
+    Ok(())
 }
 
 /// Stores changes of TLS keys. A daemon that lacks a key refuses its host, so this does not wait for the daemons.

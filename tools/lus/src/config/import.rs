@@ -39,7 +39,7 @@ use uuid::Uuid;
 use self::credentials::{missing_credentials, withdrawn_keys};
 use self::plan::{ChapSetting, Disk, Plan};
 use self::steps::steps;
-use super::executor::{Executor, Source};
+use super::executor::{Executor, Source, uses_stored_chap};
 use crate::cli::confirm::{Confirmation, Findings, Risk};
 use crate::cli::error::{Failure, Result};
 use crate::cli::output::{Reply, count};
@@ -194,8 +194,14 @@ impl ImportArgs {
             return Ok(report(reply).note(format!("nothing was changed; would import {content}")));
         }
         let source = Source::Import(&self.file);
-        let executor =
-            Executor { source, chap: &chap, tls_keys: &tls_keys, removed_later: Vec::new(), limits: &limits };
+        let executor = Executor {
+            source,
+            chap: &chap,
+            uses_stored_chap: uses_stored_chap(&stored, &map, &next),
+            tls_keys: &tls_keys,
+            removed_later: Vec::new(),
+            limits: &limits,
+        };
         let made = executor.run(session, batches).await?.modified;
         let mut reply = report(Reply::data("", self.json(&plan)));
         let map = session.map().await?;

@@ -23,7 +23,7 @@ use crate::cli::output::{Reply, count};
 use crate::cli::text;
 use crate::cluster::session::Session;
 use crate::cluster::{commit, protection};
-use crate::config::executor::{Executor, Source};
+use crate::config::executor::{Executor, Source, uses_stored_chap};
 use crate::config::progress::Progress;
 use crate::lu::create::declared::{self, Images};
 use crate::lu::create::layout;
@@ -112,6 +112,7 @@ impl ApplyArgs {
                 let executor = Executor {
                     source: Source::Apply(&self.input),
                     chap: &secrets.set,
+                    uses_stored_chap: stored.as_ref().is_some_and(|it| uses_stored_chap(it, &map, &after)),
                     tls_keys: &keys.added,
                     removed_later: secrets.removed_subjects().chain(keys.removed_subjects()).collect(),
                     limits: &limits,

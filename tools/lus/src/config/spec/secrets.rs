@@ -16,6 +16,7 @@ use crate::cli::error::{Failure, Result};
 use crate::cli::output::count;
 use crate::cli::text;
 use crate::cluster::session::Session;
+use crate::config::executor::is_in_use;
 
 /// The changes to the stored secrets.
 #[derive(Default)]
@@ -73,13 +74,8 @@ impl SecretChanges {
         }
         // --prune removes only the secrets that protect nothing: those of hosts and targets that admit no login.
         let listed: HashSet<&Subject> = spec.auth.iter().map(|auth| &auth.subject).collect();
-        let is_unused = |subject: &Subject| match subject {
-            Subject::Discovery => false,
-            Subject::Target(target) => after.target(target).is_none(),
-            Subject::Host(target, host) => !after.admits(target, host),
-        };
         for (subject, _) in
-            stored.iter().filter(|(it, _)| args.prune && !listed.contains(it) && is_unused(it))
+            stored.iter().filter(|(it, _)| args.prune && !listed.contains(it) && !is_in_use(after, it))
         {
             changes.remove(subject);
         }
