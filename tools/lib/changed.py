@@ -135,7 +135,7 @@ WRITTEN_FOR: tuple[tuple[tuple[str, ...], tuple[str, ...]], ...] = (
     (("tools/container/build", "tools/container/package", "tools/lib/packages.py"), ("qa container-build",)),
     (("lusd/rbd/src/*", "lusd/ceph/src/*", "lusd/block/src/*", "lusd/nvme/src/*copy.rs", "tools/lus/src/lu/*", "qa/lib/no_retry/*"), ("qa differential",)),
     (("lusd/rados/src/*",), ("qa newer-ceph",)),
-    (("qa/load/src/iscsi*",), ("hostile peers", "whole simulation")),
+    (("qa/load/src/iscsi*", "qa/load/src/nvme*", "qa/load/src/wire.rs"), ("hostile peers", "whole simulation")),
     (("lusd/src/config*", "qa/lib/nvme_host.py"), ("qa options",)),
     (("lus-map/src/auth/*", "lusd/*/authentication.rs", "lusd/tasks/src/registry*", "lusd/src/app/*", "tools/lus/src/access*"), ("qa withdrawn-keys",)),
     (("lusd/*tls*", "lus-map/*tls*", "tools/lus/*tls*", "qa/lib/nvme_tls.py"), ("suite nvme tls", "suite admin-model", "qa memory", "qa nvme-admin")),

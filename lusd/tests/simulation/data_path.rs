@@ -45,6 +45,9 @@ pub(crate) fn simulate<T>(
     tokio::task::LocalSet::new().block_on(&runtime, async {
         let sim = Sim::new(seed, &[], traced);
         let result = timeout(RUN_TIMEOUT, world(sim.clone())).await;
-        (result.unwrap_or_else(|_| panic!("seed {seed} hangs:\n{}", sim.trace().join("\n"))), sim.trace())
+        let Ok(result) = result else {
+            panic!("seed {seed} hangs, violation: {:?}\n{}", sim.violation(), sim.trace().join("\n"))
+        };
+        (result, sim.trace())
     })
 }

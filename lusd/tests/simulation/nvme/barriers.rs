@@ -447,8 +447,11 @@ fn write_that_arrives_while_its_host_is_read_only_never_starts() {
         sleep_ms(100).await;
         assert!(path.is_waiting());
         cluster.change_map(0, |map| map.revoked.clear()).await;
+        sleep_ms(4000).await;
+        path.execute(&[Command { extent: 1, ..write(12) }]).await;
     });
-    assert_eq!(disks.unwrap()[0].number_in(0), 1);
+    let disk = &disks.unwrap()[0];
+    assert_eq!((disk.number_in(0), disk.number_in(1)), (1, 12));
 }
 
 #[test]
