@@ -110,9 +110,11 @@ impl Image {
     pub async fn watch_full_copies(&self, pool: &Pool, on_failure: impl Fn(&Error)) {
         let (mut updates, mut has_failed) = (self.watch_update(), false);
         loop {
+            let start = Instant::now();
             let result = self.watch_until_trimmed(pool, &mut updates).await;
-            // A single failure is normal when the owner is fenced.
-            let is_repeated = std::mem::replace(&mut has_failed, result.is_err());
+            // A single failure is normal when the owner is fenced. A lasting fault shows by the first query of the monitors.
+            let is_repeated =
+                std::mem::replace(&mut has_failed, result.is_err()) && start.elapsed() < 2 * TRIM_POLL;
             if let Err(error) = result {
                 if is_repeated {
                     tracing::warn!("cannot check the mirror for an early full copy, retrying: {error}");

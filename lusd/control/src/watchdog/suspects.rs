@@ -31,7 +31,7 @@ impl Suspects {
         (!lus.is_empty()).then_some(Self { lus, is_marked: false, ticks: 0 })
     }
 
-    /// Never restarts without the marks, because the images would hang the next instance too.
+    /// Does not restart while the marking fails, because the images would hang the next instance too.
     pub(super) fn tick(&mut self) -> Action {
         self.ticks = self.ticks.wrapping_add(1);
         match self.is_marked {
