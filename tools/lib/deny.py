@@ -15,6 +15,11 @@ LIMIT_CHECK_S = 600
 LIMIT_FETCH_S = 60
 
 
+def install(context: Context, cargo: str, environment: Mapping[str, str]) -> Outcome:
+    """Builds cargo-deny unless it is installed."""
+    return Outcome(passed=1) if _program(context, cargo, environment) else Outcome(failed=1)
+
+
 def policy(context: Context, cargo: str, environment: Mapping[str, str]) -> Outcome:
     """Checks licences, duplicate versions and sources."""
     program = _program(context, cargo, environment)

@@ -105,9 +105,9 @@ class Tiers(unittest.TestCase):
 
     def test_checks_that_measure_time_run_alone_or_beside_few(self):
         full = chosen("--full")
-        for name in ("qa api", "qa images", "qa partitions", "qa two-daemons"):
+        for name in ("qa api", "qa partitions", "qa two-daemons"):
             self.assertGreaterEqual(full[name].share, 0.5, name)
-        for name in ("hostile peers", "timing", "qa daemon", "qa floating-portals", "qa memory", "qa no-retry", "qa one-pool-hangs", "qa restart"):
+        for name in ("hostile peers", "timing", "qa daemon", "qa floating-portals", "qa images", "qa memory", "qa no-retry", "qa one-pool-hangs", "qa restart"):
             self.assertFalse(full[name].beside, name)
 
     def test_every_tier_can_be_scheduled(self):
@@ -298,7 +298,7 @@ class Resume(unittest.TestCase):
         self.check("--full", "--stage=guests", interrupted="suite boot")
         ran, status, _ = self.check("--resume")
         self.assertEqual(("suite boot" in ran, "qa cli" in ran, status), (True, False, 0))
-        self.assertEqual(self.check("--full", "--resume")[:2], (["build release", "qa cli"], 0))
+        self.assertEqual(self.check("--full", "--resume")[:2], (["build release", "build cargo-deny", "qa cli"], 0))
 
     def test_this_commit_repeats_the_passes_of_other_commits(self):
         everything, _, _ = self.check("--full", failing=["clippy"])

@@ -329,6 +329,7 @@ class Tiers:
             self._build_release(),
             Step(BUILD_LAST_RELEASE, last_release, beside=True, after=(BUILD_RELEASE,), stage=Stage.BUILDS),
             Step(BUILD_MICRO, micro, beside=True, after=(BUILD_RELEASE,), stage=Stage.BUILDS),
+            Step("build cargo-deny", lambda context: deny.install(context, self._cargo, self._dev), beside=True, stage=Stage.BUILDS),
             Step(BUILD_TOOLS, self._command(QA / "lib" / "build-tools", limit=LIMIT_SUITE), beside=True, stage=Stage.BUILDS),
             *(self._build_guest(guest, after=(BUILD_TOOLS, *map(_image_step, images[:index]))) for index, guest in enumerate(images)),
         ]
