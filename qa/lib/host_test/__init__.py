@@ -1,1 +1,1 @@
-"""The administrator of `lus host test`, for qa/checks/host-test."""
+"""The administrator of `lus host test`, for qa/checks/host-test and host-test-linux."""

@@ -21,7 +21,7 @@ class Run:
 
     def __init__(self, cluster: clusters.Cluster, target: str, host: str, *options: str, attended: bool = True) -> None:
         self.cluster = cluster
-        self.folder = qa.scratch("host-test")
+        self.folder = qa.scratch(f"{cluster.dir.name}-run")
         self.report = self.folder / "report.tar.gz"
         words = ["lus", "host", "test", target, host, "--size", "64M", "--report", self.report, "-f", "json", *options]
         with (self.folder / "out").open("w") as out, (self.folder / "err").open("w") as err:
