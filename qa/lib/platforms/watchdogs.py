@@ -73,7 +73,10 @@ def watchdogs(bed: Testbed) -> None:
 
 
 def _start_sbd(bed: Testbed, name: str, device: str, timeouts: str, options: str) -> None:
-    bed.host.do(f"sbd -d {device} {timeouts} {options} create; {SBD} -d {device} {options} -p /run/sbd-{name}.pid watch &>/run/sbd-{name}.log")
+    # Without a slot, `watch` reads all 255 slots and sleeps for 2 s. It gives up if that exceeds the watchdog timeout, by default 5 s.
+    bed.host.do(f"sbd -d {device} {timeouts} {options} create; sbd -d {device} {options} allocate $(uname -n)")
+    log = f"/run/sbd-{name}.log"
+    bed.host.do(f"{SBD} -d {device} {options} -p /run/sbd-{name}.pid watch &>{log} || {{ tail -n 20 {log} /run/syslog; exit 1; }}")
 
 
 def _sbd_resets(bed: Testbed, name: str) -> bool:
