@@ -22,7 +22,7 @@ class Rule:
 
 
 # Builds have no rule: they assert nothing about time, and may saturate the machine.
-RULES = {Stage.CHECKS: Rule(load=0.75, assumed=0.5, least=0.3), Stage.GUESTS: Rule(load=1.0, assumed=1.0, least=0.7)}
+RULES = {Stage.CHECKS: Rule(load=0.75, assumed=0.5, least=0.3), Stage.GUESTS: Rule(load=1.0, assumed=1.0, least=0.8)}
 # Bounds memory and disk space on a machine with many cores.
 STEPS_MAX = 8
 
