@@ -106,20 +106,22 @@ fn split_by_queue(ids: impl Iterator<Item = u64>, queue: Option<&[Range<u64>]>) 
 impl Image {
     /// Marks the image for a resync whenever a full copy meets an untrimmed snapshot. The image's owner runs this, and drops
     /// the future before it closes the image. `pool` is the image's pool. While the check keeps failing, `on_failure` is
-    /// called about once a minute or more often.
+    /// called after each attempt but the first.
     pub async fn watch_full_copies(&self, pool: &Pool, on_failure: impl Fn(&Error)) {
         let (mut updates, mut has_failed) = (self.watch_update(), false);
+        let mut note_result = move |error: Option<&Error>| {
+            // A single failure is normal when the owner is fenced.
+            if std::mem::replace(&mut has_failed, error.is_some())
+                && let Some(error) = error
+            {
+                tracing::warn!("cannot check the mirror for an early full copy, retrying: {error}");
+                on_failure(error);
+            }
+        };
         loop {
-            let start = Instant::now();
-            let result = self.watch_until_trimmed(pool, &mut updates).await;
-            // A single failure is normal when the owner is fenced. A lasting fault shows by the first query of the monitors.
-            let is_repeated =
-                std::mem::replace(&mut has_failed, result.is_err()) && start.elapsed() < 2 * TRIM_POLL;
-            if let Err(error) = result {
-                if is_repeated {
-                    tracing::warn!("cannot check the mirror for an early full copy, retrying: {error}");
-                    on_failure(&error);
-                }
+            let result = self.watch_until_trimmed(pool, &mut updates, &mut note_result).await;
+            note_result(result.as_ref().err());
+            if result.is_err() {
                 sleep(TRIM_POLL).await;
             } else if updates.next().await.is_none() {
                 return;
@@ -127,7 +129,13 @@ impl Image {
         }
     }
 
-    async fn watch_until_trimmed(&self, pool: &Pool, updates: &mut ImageUpdates) -> Result<()> {
+    /// Calls `note_result` after each round that has queried the monitors, with the error of that query.
+    async fn watch_until_trimmed(
+        &self,
+        pool: &Pool,
+        updates: &mut ImageUpdates,
+        note_result: &mut impl FnMut(Option<&Error>),
+    ) -> Result<()> {
         let (header, mut next_query) = (self.header_object(), Instant::now() + TRIM_POLL);
         let mut was_watched = false;
         loop {
@@ -177,6 +185,7 @@ impl Image {
                     let keys = Vec::from_iter(trimmed.into_iter().map(record_key));
                     pool.write(&header, WriteOp::new().assert_exists().omap_rm_keys(keys)).await?;
                 }
+                note_result(queue.as_ref().err());
             }
             was_watched = true;
             if timeout(pause, updates.next()).await == Ok(None) {
