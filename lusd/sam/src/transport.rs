@@ -84,6 +84,11 @@ pub trait Transport {
         false
     }
 
+    /// Returns true while a response waits for its command's unsolicited data.
+    fn has_deferred_responses(&self) -> bool {
+        false
+    }
+
     /// Returns the sequence number of the next status on this connection.
     fn next_status_sn(&self) -> Serial {
         Serial(0)

@@ -1,6 +1,7 @@
 //! State shared by the connections of one session, and the messages that they exchange. All connections of a session
 //! run on the same shard.
 
+pub(crate) mod response_order;
 #[cfg(test)]
 mod tests;
 
@@ -15,6 +16,7 @@ use lusd_sam::{Serial, TaskInfo, Transport};
 use lusd_scsi::{Lun, NexusLu};
 use tokio::sync::Notify;
 
+use self::response_order::ResponseOrder;
 use crate::forward::Forwarder;
 use crate::registry::ConnectionHandle;
 
@@ -54,6 +56,7 @@ pub struct Session {
     /// The negotiated maximum number of connections.
     max_connections: u16,
     members: RefCell<Vec<Member>>,
+    responses: RefCell<ResponseOrder>,
     /// True once the session has had two connections at a time.
     pub(crate) has_had_siblings: Cell<bool>,
     /// Per-LU nexus state, shared by all connections.
@@ -274,6 +277,7 @@ impl Session {
             id,
             max_connections,
             members: RefCell::default(),
+            responses: RefCell::default(),
             has_had_siblings: Cell::new(false),
             nexuses: RefCell::default(),
             seen: RefCell::default(),
@@ -406,11 +410,6 @@ impl Membership {
             member.mailbox.put(message(CompletionGuard::new(left, &self.handle.notify)));
             member.handle.notify.notify_one();
         }
-    }
-
-    /// Asks the session's other connections to get the initiator to acknowledge all statuses that they have sent.
-    pub(crate) fn ask_for_acknowledgement(&self, left: &Rc<Cell<usize>>) {
-        self.broadcast(left, SiblingMessage::Acknowledge);
     }
 
     /// Announces an ORDERED or HEAD OF QUEUE task to the other connections, including those that join while it runs.

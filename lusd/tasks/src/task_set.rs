@@ -9,7 +9,7 @@
 //!
 //! A command has one record, `Task`, on either route. `pipeline` advances it to the first thing that it must wait for,
 //! and `waiting` advances it again when that has changed. Each time, it passes the LU's barriers first. `local` and `remote`
-//! start it, `outcome` takes its result, and `end` responds.
+//! start it, `outcome` takes its result, and `end` responds, unless `response_fence` holds the response.
 //!
 //! The rules for single waits are in `buffers`, `qos`, `slow_lus`, `order`, `stale` and `writer`. `peer` admits the commands
 //! of other daemons, `tmf` executes task management functions, and `abort` ends tasks early.
@@ -34,6 +34,7 @@ mod pipeline;
 mod qos;
 mod remote;
 mod request_limit;
+mod response_fence;
 mod slow_lus;
 mod stale;
 mod state;
@@ -330,6 +331,7 @@ impl Tasks {
     /// Drops all tasks and nexuses, without responses, after the connection has closed.
     pub fn close(&mut self) {
         self.table = Default::default();
+        self.management.drop_tickets();
         self.luns.clear();
         self.set_enforced(u64::MAX);
     }

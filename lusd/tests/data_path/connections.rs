@@ -17,11 +17,11 @@ const CANNOT_INCLUDE: (u8, u8) = (2, 8);
 const NO_SESSION: (u8, u8) = (2, 10);
 const COMPLETE: u8 = 0;
 
-fn start() -> (Gateway, Arc<Unit>) {
+pub(crate) fn start() -> (Gateway, Arc<Unit>) {
     Gateway::with_ram(limits_with(|iscsi| iscsi.max_connections = 3), 2)
 }
 
-fn leading(gateway: &Gateway) -> Initiator {
+pub(crate) fn leading(gateway: &Gateway) -> Initiator {
     gateway.session_of(HOST, "MaxConnections=16\0TaskReporting=FastAbort\0")
 }
 
@@ -275,7 +275,7 @@ fn submit_until_r2t(session: &mut [&mut Initiator], on: usize, command: &Command
 }
 
 /// Submits a command on connection `on` with the session's next CmdSN.
-fn submit(session: &mut [&mut Initiator], on: usize, command: &Command) -> u32 {
+pub(crate) fn submit(session: &mut [&mut Initiator], on: usize, command: &Command) -> u32 {
     let cmd_sn = session[on].cmd_sn;
     session.iter_mut().for_each(|connection| connection.cmd_sn = cmd_sn + 1);
     session[on].cmd_sn = cmd_sn;
@@ -426,6 +426,7 @@ fn unit_attention_or_preempt_and_abort_response_waits_for_stat_sn_acks_on_other_
         }
         b.assert_quiet();
         assert_eq!(a.tmf_answer(function), COMPLETE);
+        a.assert_quiet();
     }
     // The target does not wait for an acknowledgement from a closed connection.
     unit.scsi.raise(UnitAttention::DeviceReset, None);

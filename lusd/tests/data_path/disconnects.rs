@@ -155,6 +155,7 @@ fn tmf_does_not_abort_commands_with_a_later_cmd_sn() {
     // Acknowledge the earlier responses on this connection, so that the TMF can complete.
     b.assert_quiet();
     assert_eq!(a.tmf_answer(function), COMPLETE);
+    a.assert_quiet();
     drop(barrier);
     gateway.service.tasks.sessions.wake_all();
     b.answer(after).good();

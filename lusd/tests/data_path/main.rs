@@ -36,6 +36,7 @@ mod order;
 mod read_only;
 mod relay;
 mod reservations;
+mod response_fence;
 mod sessions;
 mod silence;
 mod stale;

@@ -92,6 +92,10 @@ impl Transport for Connection {
         Self::wakes_others(self)
     }
 
+    fn has_deferred_responses(&self) -> bool {
+        !self.deferred.is_empty()
+    }
+
     #[inline]
     fn next_status_sn(&self) -> Serial {
         Self::next_stat_sn(self)

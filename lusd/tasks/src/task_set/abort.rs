@@ -28,7 +28,7 @@ impl Tasks {
         tags
     }
 
-    /// Aborts a task without a response. Returns true if the task has not ended yet: its response is already queued,
+    /// Aborts a task without a response. Returns true if the task has not ended yet: its response is fenced,
     /// another daemon may be executing it, or its Data-Out is still arriving (with the deadline `until`).
     pub(super) fn abort_task(
         &mut self,
@@ -42,7 +42,10 @@ impl Tasks {
             (State::Draining(earlier, _), Some(until)) => {
                 self.table.put(task, State::Draining(earlier.min(until), Box::new(End::Silent)))
             }
-            (state @ State::Fenced(..), _) => self.table.put(task, state),
+            (State::Held(held), _) if !held.0.is_fenced() => self.end(task, End::Silent, cx),
+            // A host acknowledges nothing after its logout request, so a fenced response is sent at once.
+            (State::Held(held), _) if self.management.is_logging_out() => self.release(&task, *held, cx),
+            (state @ State::Held(_), _) => self.table.put(task, state),
             (State::Forwarded, _) => {
                 task.attempt.iter().for_each(|attempt| attempt.cancel(None));
                 self.table.put(task, State::Forwarded);
@@ -125,7 +128,7 @@ impl Tasks {
                         .then_some(End::Cleared)
                         .or_else(|| self.lost_destination(tag).map(End::from))
                 }
-                State::Cancelling(_) | State::Fenced(..) | State::Draining(..) => None,
+                State::Cancelling(_) | State::Held(_) | State::Draining(..) => None,
             };
             let Some(end) = end else { continue };
             if matches!(end, End::Cleared) && !aborted.contains(&task.wire_lun()) {

@@ -1,10 +1,8 @@
 //! Ends tasks. Every response to a command, and every refusal, passes [`Tasks::respond`].
 
-use std::rc::Rc;
-
 use bytes::Bytes;
 use lus_map::host_test::is_scratch_name;
-use lusd_sam::{CommandResult, DataOut, Residual, Response, TaskTag, Transport};
+use lusd_sam::{CommandResult, Residual, Response, TaskTag, Transport};
 use lusd_scsi::{
     CheckCondition, Fault, SenseCode, SenseData, SenseFormat, SenseKey, Status, UnitAttention, opcode,
 };
@@ -12,7 +10,7 @@ use tracing::debug;
 
 use super::context::TaskContext;
 use super::state::Tasks;
-use super::task::{End, Intake, State, Task, Wait};
+use super::task::{End, Task, Wait};
 use crate::forward::wire::{self, CLEARED, MOVED, NOT_HERE, NOT_WRITER, UNCONFIRMED};
 use crate::refusal::Refusal;
 
@@ -34,27 +32,11 @@ impl Tasks {
     /// Ends a task that is not in the table.
     #[inline]
     pub(super) fn end(&mut self, task: Task, end: End, cx: &mut TaskContext<'_, impl Transport>) {
-        match end {
-            // A unit attention may report aborted tasks, so it needs a response fence (RFC 7143 4.2.2.3.4).
-            End::Check(check) if check.code.key == SenseKey::UnitAttention => self.end_fenced(task, end, cx),
-            end => self.finish(&task, end, cx),
+        if self.nexus.shares_session() {
+            self.end_in_order(task, end, cx)
+        } else {
+            self.finish(&task, end, cx)
         }
-    }
-
-    /// Ends a task once the initiator has acknowledged the earlier statuses on the session's other connections.
-    #[cold]
-    pub(super) fn end_fenced(&mut self, mut task: Task, end: End, cx: &mut TaskContext<'_, impl Transport>) {
-        let left = Rc::default();
-        if let Some(membership) = self.nexus.membership() {
-            membership.ask_for_acknowledgement(&left);
-        }
-        if left.get() == 0 {
-            return self.finish(&task, end, cx);
-        }
-        if std::mem::replace(&mut task.intake, Intake::Complete) == Intake::Undecided {
-            cx.proto.accept(task.tag, DataOut::None);
-        }
-        self.table.put(task, State::Fenced(left, Box::new(end)));
     }
 
     /// Like [`Tasks::end`], without a response fence.
@@ -185,7 +167,7 @@ fn relay(task: &Task, answer: CommandResult, proto: &mut impl Transport) {
     if SenseData::new(&sense).is_some_and(|sense| sense.has_code(CLEARED)) {
         return proto.abandon(task.tag);
     }
-    let expected = u64::from(task.forwarded_read_len()).max(task.data.len() as u64);
+    let expected = u64::from(task.forwarded_read_len()).max(task.write_len.into());
     let transfer_length = match residual {
         Residual::None => expected,
         Residual::Underflow(n) => expected.saturating_sub(n.into()),

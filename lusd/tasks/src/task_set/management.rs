@@ -4,16 +4,23 @@
 use std::cell::Cell;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use lusd_block::lu::Unit;
+use lusd_common::clock;
 use lusd_sam::{Serial, TaskTag, TmfFunction, TmfRequest, TmfResponse, Transport};
+use lusd_scsi::Lun;
 use tokio::sync::Notify;
 use tracing::debug;
 
 use super::luns::LunTable;
 use super::table::TaskTable;
 use crate::registry::ConnectionHandle;
-use crate::session::CompletionGuard;
+use crate::session::response_order::Ticket;
+use crate::session::{CompletionGuard, Membership};
+
+/// How long a task management function or a response fence waits for outstanding Data-Out.
+pub(super) const DATA_OUT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Task management functions and logouts that are waiting for Data-Out, other connections or other shards.
 #[derive(Default)]
@@ -25,8 +32,7 @@ pub(super) struct Management {
     /// Set when a TARGET COLD RESET has completed and all sessions of the target must be closed.
     cold_reset: bool,
     resets: Vec<PendingReset>,
-    /// True while a task management function is waiting for the initiator to acknowledge earlier statuses (a response
-    /// fence).
+    /// True while a response fence is waiting for the initiator to acknowledge statuses on this connection.
     fenced: bool,
     /// The daemon-wide count of events that abort other sessions' tasks, such as LU resets, as of this connection's
     /// last check for aborted tasks.
@@ -95,7 +101,7 @@ impl Lookup {
 enum Requester {
     /// The initiator, waiting for a task management response. The response is "function rejected" if `refused` is set,
     /// which means that an LU's owner did not execute the forwarded function.
-    Initiator { command_id: u32, is_cold_reset: bool, refused: Rc<Cell<bool>> },
+    Initiator { request: TmfRequest, refused: Rc<Cell<bool>>, ticket: Option<Ticket> },
     /// The initiator, waiting for a task lookup across the session's connections.
     Lookup(u32, Lookup),
     /// The initiator, waiting for the response to a logout of the connections in `others`.
@@ -103,6 +109,15 @@ enum Requester {
     /// Another connection of the session, waiting for `_guard` to be dropped. The guard is held until the affected
     /// tasks have ended and the initiator has acknowledged all statuses before StatSN `fence`.
     Sibling { _guard: CompletionGuard, fence: Option<Serial> },
+    /// The responses behind a fenced response. `_ticket` holds them until the initiator has acknowledged that response.
+    LaterResponses { _ticket: Ticket, since: Instant, fence: Option<Serial> },
+}
+
+impl Pending {
+    fn fence(ticket: Ticket) -> Self {
+        let requester = Requester::LaterResponses { _ticket: ticket, since: clock::now(), fence: None };
+        Self { requester, tasks: vec![], left: Rc::default() }
+    }
 }
 
 impl Management {
@@ -133,7 +148,7 @@ impl Management {
         self.logout.is_some()
     }
 
-    /// Returns true while a task management function is waiting for the initiator to acknowledge earlier statuses.
+    /// Returns true while a response fence is waiting for the initiator to acknowledge earlier statuses.
     #[inline]
     pub(super) fn awaits_acknowledgement(&self) -> bool {
         self.fenced
@@ -161,9 +176,7 @@ impl Management {
     pub(super) fn await_function(&mut self, request: &TmfRequest, tasks: Vec<TaskTag>, waits: Waits) {
         let Waits { left, refused } = waits;
         debug!(waits_for = tasks.len(), left = left.get(), "task management function pending");
-        let command_id = request.command_id;
-        let is_cold_reset = request.function == TmfFunction::TargetColdReset;
-        let requester = Requester::Initiator { command_id, is_cold_reset, refused };
+        let requester = Requester::Initiator { request: *request, refused, ticket: None };
         self.pending.push(Pending { requester, tasks, left });
     }
 
@@ -179,6 +192,19 @@ impl Management {
     pub(super) fn await_acknowledgement(&mut self, tasks: Vec<TaskTag>, guard: CompletionGuard) {
         let requester = Requester::Sibling { _guard: guard, fence: None };
         self.pending.push(Pending { requester, tasks, left: Rc::default() });
+    }
+
+    /// Keeps the ticket of a fenced response that was just sent, until the initiator has acknowledged the response.
+    pub(super) fn keep_fence(&mut self, ticket: Ticket) {
+        self.pending.push(Pending::fence(ticket));
+        self.fenced = true;
+    }
+
+    /// Drops a closed connection's task management functions and fences, which may hold other connections' responses.
+    pub(super) fn drop_tickets(&mut self) {
+        self.pending.retain(|it| {
+            !matches!(it.requester, Requester::Initiator { .. } | Requester::LaterResponses { .. })
+        });
     }
 
     /// Queues the response to a logout of this connection until its tasks have ended and `others` have closed.
@@ -198,6 +224,7 @@ impl Management {
         &mut self,
         table: &mut TaskTable,
         luns: &mut LunTable,
+        membership: Option<&Membership>,
         proto: &mut impl Transport,
     ) {
         table.progress += self.resets.extract_if(.., |reset| reset.left.get() == 0).count() as u64;
@@ -209,13 +236,26 @@ impl Management {
                 return true;
             }
             match &mut pending.requester {
-                Requester::Initiator { command_id, is_cold_reset, refused } => {
+                Requester::Initiator { request, refused, ticket } => {
+                    if let Some(sender) = membership {
+                        *ticket = ticket.take().or_else(|| ticket_for(request, sender));
+                        // The other connections got their acknowledgements when they aborted their tasks.
+                        if ticket.as_ref().is_some_and(|ticket| !ticket.is_next()) {
+                            return true;
+                        }
+                    }
                     let response = match refused.get() {
                         true => TmfResponse::FunctionRejected,
                         false => TmfResponse::FunctionComplete,
                     };
-                    proto.tmf_response(*command_id, response);
-                    *cold_reset |= *is_cold_reset && !refused.get();
+                    proto.tmf_response(request.command_id, response);
+                    *cold_reset |= request.function == TmfFunction::TargetColdReset && !refused.get();
+                    if let Some((ticket, sender)) = ticket.take().zip(membership) {
+                        // The next round asks for the acknowledgement.
+                        sender.handle().notify.notify_one();
+                        (*pending, *fenced) = (Pending::fence(ticket), true);
+                        return true;
+                    }
                 }
                 Requester::Lookup(command_id, Lookup { found, if_found, if_not_found, .. }) => {
                     proto.tmf_response(*command_id, if found.get() { *if_found } else { *if_not_found });
@@ -226,13 +266,17 @@ impl Management {
                     }
                     proto.logout_other_complete(*command_id, !others.is_empty());
                 }
-                Requester::Sibling { fence, .. } => {
-                    let is_first_check = fence.is_none();
-                    let status_sn = *fence.get_or_insert(proto.next_status_sn());
-                    if !proto.is_acknowledged(status_sn) {
-                        if is_first_check {
-                            proto.ping();
-                        }
+                // A deferred response has no StatSN yet. After the timeout, the fence opens without that response.
+                Requester::LaterResponses { since, fence: None, .. }
+                    if proto.has_deferred_responses() && clock::now() < *since + DATA_OUT_TIMEOUT =>
+                {
+                    *fenced = true;
+                    return true;
+                }
+                Requester::Sibling { fence, .. } | Requester::LaterResponses { fence, .. } => {
+                    if !proto.is_acknowledged(*fence.get_or_insert(proto.next_status_sn())) {
+                        // The reply to an older ping may not acknowledge enough, so this can take a second one.
+                        proto.ping();
                         *fenced = true;
                         return true;
                     }
@@ -247,6 +291,16 @@ impl Management {
             proto.logout_complete();
         }
     }
+}
+
+/// Returns a ticket if the response to a function needs a fence.
+fn ticket_for(request: &TmfRequest, sender: &Membership) -> Option<Ticket> {
+    let lun = match request.function {
+        TmfFunction::AbortTask => return None,
+        TmfFunction::TargetWarmReset | TmfFunction::TargetColdReset | TmfFunction::ItNexusReset => None,
+        _ => Lun::from_wire(request.lun.to_be_bytes()),
+    };
+    sender.session.needs_ticket(true).then(|| sender.session.ticket(lun, true))
 }
 
 fn are_gone(connections: &[Arc<ConnectionHandle>]) -> bool {

@@ -51,6 +51,7 @@ pub(super) struct ItNexus {
     port: TargetPort,
     floating: Option<PortEpoch>,
     membership: Option<Membership>,
+    shares_session: bool,
     origin: Origin,
     pub(super) peer: Option<Box<Peer>>,
     /// Identifies the sender of the commands in each LU's history of uses.
@@ -75,6 +76,7 @@ impl ItNexus {
             initiator,
             port,
             floating: Some(placement).filter(|placement| placement.is_floating),
+            shares_session: membership.as_ref().is_some_and(|it| it.session.allows_multiple_connections()),
             membership,
             origin,
             peer: via.map(|via| {
@@ -129,7 +131,7 @@ impl ItNexus {
     /// Returns true if the session allows more than one connection.
     #[inline]
     pub(super) fn shares_session(&self) -> bool {
-        self.membership().is_some_and(|membership| membership.session.allows_multiple_connections())
+        self.shares_session
     }
 
     /// Returns true if the session has had other connections, which an owner cannot tell from this one.

@@ -32,6 +32,8 @@ impl Tasks {
                 self.confirm_view();
                 self.end(task, *end, cx);
             }
+            // The task was ended after this outcome had been queued.
+            (state @ State::Held(_), _) => self.table.put(task, state),
             (_, Completion::Local(Outcome::Revoked)) => return Err(Lost),
             (State::Running(_), Completion::Local(Outcome::Reserved(Reply::Displaced))) => {
                 // Later commands have not waited for this one.
@@ -43,10 +45,8 @@ impl Tasks {
                 }
             }
             (State::Running(operation), Completion::Local(outcome)) => {
-                // The response fence is required for PREEMPT AND ABORT (RFC 7143 4.2.2.3.4), and allowed for the others.
-                let is_fenced = matches!(outcome, Outcome::Reserved(Reply::Answer(Ok(()))));
                 let end = self.conclude(&task, operation, outcome, cx);
-                if is_fenced { self.end_fenced(task, end, cx) } else { self.finish(&task, end, cx) }
+                self.end(task, end, cx);
             }
             _ => unreachable!("outcome for a task that is not running"),
         }

@@ -61,7 +61,9 @@ impl Tasks {
         let mut task = Task::new(command, lun, slot.unit.clone(), slot.stamp(since, cx.now));
         match self.admit(&mut task, command, cx) {
             // `settle` would do the same, but passing the task by value copies it.
-            Err(Halt::End(End::Good(data))) => self.finish(&task, End::Good(data), cx),
+            Err(Halt::End(End::Good(data))) if !self.nexus.shares_session() => {
+                self.finish(&task, End::Good(data), cx)
+            }
             result => self.settle(task, result, cx),
         }
         if self.table.pausing.is_some() { Flow::NoMemory } else { Flow::Taken }
@@ -318,6 +320,10 @@ impl Tasks {
         data: BytesMut,
         cx: &mut TaskContext<'_, impl Transport>,
     ) {
+        if self.nexus.shares_session() && matches!(self.table.get(tag), Some((_, State::Held(_)))) {
+            // The task has failed while its data was arriving.
+            return;
+        }
         let Some((mut task, State::Waiting(..))) = self.table.take(tag) else {
             unreachable!("data-out for a task that does not wait for it")
         };
@@ -341,6 +347,7 @@ impl Tasks {
     ) {
         match self.table.take(tag) {
             Some((task, State::Draining(_, end))) => self.end(task, *end, cx),
+            Some((task, state @ State::Held(_))) => self.table.put(task, state),
             Some((task, State::Waiting(..))) => {
                 warn!(lu = %task.unit.name, ?condition, "failed to receive write data");
                 let (_, asc, ascq) = condition.sense();

@@ -18,6 +18,7 @@ use lusd_scsi::{Fault, Lun, SenseData, SenseKey, Status, UnitAttention, opcode};
 
 use super::context::TaskContext;
 use super::event::Lost;
+use super::response_fence::is_attention;
 use super::state::Tasks;
 use super::task::{Attempt, End, Halt, State, Task, Wait};
 use crate::forward::copy::RemoteLu;
@@ -145,10 +146,21 @@ impl Tasks {
             self.next_report.get_or_insert(cx.now + ANSWER_REPORT_INTERVAL);
         }
         let (fault, is_overtaken) = Default::default();
-        task.attempt =
-            Some(Box::new(Attempt { sent: cx.now, cancel, fault, needs_answer: false, is_overtaken }));
+        task.attempt = Some(Box::new(Attempt {
+            sent: cx.now,
+            cancel,
+            fault,
+            needs_answer: false,
+            is_overtaken,
+            ticket: None,
+        }));
         cx.shard.service.stats.record_forwarded(cx.shard.index);
-        cx.inbox.spawn_outcome(task.tag, forwarder.forward(request));
+        if let Some(membership) = self.nexus.membership().filter(|_| self.nexus.shares_session()) {
+            let outcome = task.keep_owners_order(membership.session.clone(), forwarder.forward(request));
+            cx.inbox.spawn_outcome(task.tag, outcome);
+        } else {
+            cx.inbox.spawn_outcome(task.tag, forwarder.forward(request));
+        }
         Ok(Some(State::Forwarded))
     }
 
@@ -206,14 +218,11 @@ impl Tasks {
         if cancelled.is_some() {
             self.confirm_view();
         }
-        let is_attention = |answer: &CommandResult| {
-            SenseData::new(&answer.sense).is_some_and(|it| it.has_key(SenseKey::UnitAttention))
-        };
         let next = match outcome {
             _ if let Some(end) = cancelled => Err(end),
             ForwardOutcome::Lost => return Err(Lost),
             ForwardOutcome::Response(answer)
-                if !self.nexus.profile().has_unit_attentions && is_attention(&answer) =>
+                if !self.nexus.profile().has_unit_attentions && is_attention(&answer.sense) =>
             {
                 cx.proto.report(task.wire_lun(), &answer.sense);
                 Ok(())
@@ -247,7 +256,10 @@ impl Tasks {
             ForwardOutcome::ExecuteLocally | ForwardOutcome::Overtaken => Err(Refusal::Moved.into()),
         };
         match next {
-            Ok(()) => self.resume(task, cx),
+            Ok(()) => {
+                drop(task.take_ticket());
+                self.resume(task, cx);
+            }
             Err(end) => self.end(task, end, cx),
         }
         Ok(())

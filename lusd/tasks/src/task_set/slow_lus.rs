@@ -61,10 +61,8 @@ impl Tasks {
                 self.check_forwarded_share(task, share, cx)?;
             }
         } else if is_stuck(task) && task.block_op().is_some() {
-            let busy = self
-                .table
-                .iter()
-                .filter(|(_, state)| !matches!(state, State::Fenced(..) | State::Draining(..)));
+            let busy =
+                self.table.iter().filter(|(_, state)| !matches!(state, State::Held(_) | State::Draining(..)));
             if busy.filter(|(task, _)| is_stuck(task)).count() >= window / 2 {
                 return Err(Refusal::WindowShare);
             }

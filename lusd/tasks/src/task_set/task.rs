@@ -17,6 +17,7 @@ use lusd_scsi::{CheckCondition, Fault, Lun, MAX_TRANSFER_BYTES, Plan, Range, Ste
 use smallvec::{SmallVec, smallvec};
 
 use crate::refusal::Refusal;
+use crate::session::response_order::Ticket;
 
 pub(super) type Blocks = SmallVec<[Range; 1]>;
 
@@ -65,6 +66,8 @@ pub(super) struct Attempt {
     pub(super) needs_answer: bool,
     /// True if a later command on the same blocks has not waited for this change, which must therefore not be sent again.
     pub(super) is_overtaken: Cell<bool>,
+    /// Receives the ticket of the owner's response, if the session allows several connections.
+    pub(super) ticket: Option<Rc<Cell<Option<Ticket>>>>,
 }
 
 impl Attempt {
@@ -85,9 +88,8 @@ pub(super) enum State {
     Forwarded,
     /// An aborted EXTENDED COPY that waits for another daemon to finish or drop its current step, and then has this end.
     Cancelling(Box<End>),
-    /// Completed with this end, once the count of the session's other connections with unacknowledged statuses is zero
-    /// (the response fence of RFC 7143 4.2.2.3.3).
-    Fenced(Rc<Cell<usize>>, Box<End>),
+    /// Completed with this end, which a response fence holds back.
+    Held(Box<(Ticket, End)>),
     /// Ended while the initiator was sending requested Data-Out. The task waits for it until this time, and has this end.
     Draining(Instant, Box<End>),
 }
@@ -100,7 +102,7 @@ impl State {
             Self::Waiting(wait, _) => {
                 !matches!(wait, Wait::Input | Wait::Quota | Wait::Memory | Wait::DataOut)
             }
-            Self::Fenced(..) | Self::Draining(..) => true,
+            Self::Held(_) | Self::Draining(..) => true,
             Self::Running(_) | Self::Forwarded | Self::Cancelling(_) => false,
         }
     }

@@ -11,10 +11,10 @@
 //! In a session with several connections, a function affects the tasks on all of them. The response to a multi-task
 //! function waits until the initiator has acknowledged everything sent earlier on the other connections. Otherwise an
 //! aborted task's response could arrive after the function's response (4.2.2.3.3).
+//! Later responses wait until the function's response is acknowledged.
 
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Duration;
 
 use lusd_block::lu::Unit;
 use lusd_block::reserve::store_reset;
@@ -24,14 +24,11 @@ use tracing::info;
 
 use super::context::TaskContext;
 use super::luns::Slot;
-use super::management::{Lookup, Waits};
+use super::management::{DATA_OUT_TIMEOUT, Lookup, Waits};
 use super::state::Tasks;
 use super::task::Task;
 use crate::forward::announce::announce_reset;
 use crate::session::{Abort, AbortOne, Query, SiblingMessage};
-
-/// How long a task management function waits for outstanding Data-Out.
-const DATA_OUT_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Tasks {
     /// Handles a task management function request.
@@ -226,7 +223,7 @@ impl Tasks {
     #[inline]
     pub(super) fn complete_management(&mut self, proto: &mut impl Transport) {
         if !self.management.is_idle() {
-            self.management.complete(&mut self.table, &mut self.luns, proto);
+            self.management.complete(&mut self.table, &mut self.luns, self.nexus.membership(), proto);
         }
     }
 

@@ -68,7 +68,7 @@ impl Tasks {
                 Wait::Role | Wait::Host => true,
                 Wait::Gate(version) => is_scan || version != task.unit.gate.version(),
             },
-            State::Fenced(ref left, _) => left.get() == 0,
+            State::Held(ref held) => self.nexus.membership().is_none_or(|sender| held.0.poll(sender)),
             State::Draining(until, _) => now >= until,
             State::Running(_) | State::Forwarded | State::Cancelling(_) => false,
         }
@@ -189,7 +189,7 @@ impl Tasks {
                 continue;
             }
             match self.table.take(tag) {
-                Some((task, State::Fenced(_, end))) => self.finish(&task, *end, cx),
+                Some((task, State::Held(held))) => self.release(&task, *held, cx),
                 Some((task, State::Draining(_, end))) => self.end(task, *end, cx),
                 Some((mut task, State::Waiting(Wait::Capacity(_), _))) => match self.plan(&mut task, cx) {
                     Ok(()) => self.resume(task, cx),
