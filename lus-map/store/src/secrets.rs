@@ -133,11 +133,18 @@ impl SecretStore {
 
     /// Notifies the daemons of a change. A daemon that misses the notify sees the change at its next poll.
     pub async fn notify(&self) -> NotifyReply {
-        let sent = self.objects.notify(SECRETS_OBJECT, Bytes::new(), NOTIFY_TIMEOUT).await;
-        sent.unwrap_or_else(|error| {
+        self.try_notify().await.unwrap_or_else(|error| {
             tracing::warn!(%error, "cannot notify the daemons of the new secrets; they will see them when they poll");
             NotifyReply::default()
         })
+    }
+
+    /// Like [`notify`](Self::notify), for a caller that relies on the acknowledgements. Needs only read access.
+    ///
+    /// # Errors
+    /// [`StoreError::Ceph`].
+    pub async fn try_notify(&self) -> Result<NotifyReply, StoreError> {
+        Ok(self.objects.notify(SECRETS_OBJECT, Bytes::new(), NOTIFY_TIMEOUT).await?)
     }
 
     /// Reads the secrets if their stored version differs from `version`.

@@ -14,7 +14,8 @@ use lus_map::{
     Refusal, Secrets, SecretsChangeError, Timestamp,
 };
 use lus_map_store::{
-    LoginStore, MapStore, NotifyOutcome, RecordStore, RecordWrite, SecretStore, SecretsError, StoreError,
+    LoginStore, MapStore, NotifyOutcome, NotifyReply, RecordStore, RecordWrite, SecretStore, SecretsError,
+    StoreError,
 };
 use lusd_ceph::{Cluster, ClusterOptions, Errno};
 use parking_lot::Mutex;
@@ -559,12 +560,30 @@ impl Session {
         let step = |stored: &Secrets| Ok(step(stored)?.map(|next| next.recording_withdrawals(stored, now)));
         let updated = waiting("the CHAP secrets", store.update(challenge_key, step)).await;
         let Some(reply) = updated.map_err(|error| self.secrets_failure(error))? else { return Ok(0) };
+        self.record_confirmations(&reply).await;
+        Ok(unacknowledged(&reply))
+    }
+
+    /// Asks the daemons to read the stored secrets. Returns the number of watchers that did not acknowledge in time.
+    ///
+    /// # Errors
+    /// The notify cannot be sent.
+    pub(crate) async fn notify_secrets(&self) -> Result<usize> {
+        let reply = waiting("the daemons", self.secret_store().await?.try_notify()).await;
+        let reply = reply.map_err(|error| self.secrets_failure(error.into()))?;
+        // A daemon may have caught up with a change by this command.
+        if self.unconfirmed.lock().has_asked() {
+            self.record_confirmations(&reply).await;
+        }
+        Ok(unacknowledged(&reply))
+    }
+
+    async fn record_confirmations(&self, reply: &NotifyReply) {
         // The secrets are stored, so a map that is missing or unreadable must not fail the command.
         if let Ok(map) = waiting("the LUS map", self.store.latest()).await {
-            let daemons = waiting("the daemons", self.store.confirm_secrets(&map, &reply)).await;
+            let daemons = waiting("the daemons", self.store.confirm_secrets(&map, reply)).await;
             self.unconfirmed.lock().record_secrets(daemons);
         }
-        Ok(reply.missing + reply.acks.iter().filter(|version| version.is_empty()).count())
     }
 
     async fn secret_store(&self) -> Result<SecretStore> {
@@ -593,6 +612,11 @@ impl Session {
         drop(self.records);
         let _ = tokio::time::timeout(CLOSE_TIMEOUT, self.cluster.shutdown()).await;
     }
+}
+
+/// Counts the watchers that did not answer, or could not read the secrets.
+fn unacknowledged(reply: &NotifyReply) -> usize {
+    reply.missing + reply.acks.iter().filter(|version| version.is_empty()).count()
 }
 
 /// Connects to the cluster without opening the LUS pool.

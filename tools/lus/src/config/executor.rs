@@ -55,8 +55,9 @@ impl Executor<'_> {
             Source::Apply(file) => ("apply", format!("apply -i {}", file.display()), true),
             Source::Import(file) => ("import", format!("import {}", file.display()), false),
         };
-        let needs_chap = self.uses_stored_chap || !self.chap.is_empty();
-        let missing = if needs_chap { store_chap(session, self.chap).await? } else { 0 };
+        if !self.chap.is_empty() {
+            session.change_secrets(|secrets| secrets.with_changes(self.chap).map(Some)).await?;
+        }
         store_tls_keys(session, self.tls_keys).await?;
         let of_tls =
             self.tls_keys.iter().map(|(it, _)| Subject::Host(it.target.clone(), it.initiator.clone()));
@@ -64,7 +65,9 @@ impl Executor<'_> {
         let mut done = Executed { modified: !subjects.is_empty(), to_detach: Vec::new() };
         // An interrupted command would not see these changes again.
         auth::record_events(session, subjects.into_iter().chain(self.removed_later), verb).await;
-        await_daemons(session, missing).await?;
+        if self.uses_stored_chap || !self.chap.is_empty() {
+            await_daemons(session).await?;
+        }
         let mut progress = Progress::new("changing the map", batches.iter().map(|it| it.steps.len()).sum());
         for mut batch in batches {
             let (steps, why) = (batch.steps.len(), format!("{command}{}", access_changes(&batch)));
@@ -95,27 +98,28 @@ pub(super) fn is_in_use(map: &LusMap, subject: &Subject) -> bool {
     }
 }
 
-/// Whether a new target or host has a secret that is already stored. An interrupted command may have stored it, without
-/// the daemons' acknowledgement.
+/// Whether a new target or host relies on a secret that is already stored. An interrupted command may have stored it,
+/// without the daemons' acknowledgement.
 pub(super) fn uses_stored_chap(stored: &Secrets, before: &LusMap, after: &LusMap) -> bool {
-    stored.iter().any(|(subject, _)| is_in_use(after, subject) && !is_in_use(before, subject))
-}
-
-/// Stores a new version of the secrets, even without `changes`. Returns how many daemons did not acknowledge it.
-async fn store_chap(session: &Session, changes: &[(Subject, Option<Chap>)]) -> Result<usize> {
-    session.change_secrets(|secrets| secrets.with_changes(changes).map(Some)).await
+    stored.iter().any(|(subject, _)| match subject {
+        Subject::Target(target)
+            if let (Some(old), Some(new)) = (before.target(target), after.target(target)) =>
+        {
+            new.open && !old.open || after.hosts(target).any(|host| !before.admits(target, &host.initiator))
+        }
+        _ => is_in_use(after, subject) && !is_in_use(before, subject),
+    })
 }
 
 /// Waits for the daemons that watch the secrets, because a daemon without them would admit a new host without CHAP.
-async fn await_daemons(session: &Session, mut missing: usize) -> Result<()> {
+async fn await_daemons(session: &Session) -> Result<()> {
     let start = Instant::now();
-    while missing > 0 {
+    while let missing @ 1.. = session.notify_secrets().await? {
         if start.elapsed() >= ACK_TIMEOUT {
             let why = format!("{} did not acknowledge the new CHAP secrets", count(missing, "daemon"));
             return Err(Failure::new(Errno::EAGAIN, why));
         }
         tokio::time::sleep(Duration::from_millis(250)).await;
-        missing = store_chap(session, &[]).await?;
     }
     Ok(())
 }
