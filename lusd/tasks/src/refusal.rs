@@ -30,7 +30,7 @@ refusals! {
     Conflict, "conflict", ReservationConflict, "A reservation excludes the host";
     Late, "late", Busy, "The host may have given the command up, and the disk may have newer data";
     Memory, "memory", Busy, "There is no buffer memory";
-    MemoryBacklog, "memory_backlog", TaskSetFull, "There is no buffer memory, and earlier commands still lack their data";
+    MemoryBacklog, "memory_backlog", TaskSetFull, "There is no buffer memory, and earlier commands wait for input from the host";
     Moved, "moved", CheckCondition, "The command cannot follow its disk to another daemon";
     NoAnswer, "no_answer", Busy, "The host has not answered a ping";
     NoOwner, "no_owner", Busy, "No daemon that serves the disk was reached in time";

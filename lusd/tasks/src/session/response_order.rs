@@ -39,10 +39,15 @@ impl Session {
         self.members.borrow().len() > 1
     }
 
+    /// Returns true while a fenced response is unsent or unacknowledged.
+    pub(crate) fn has_fence(&self) -> bool {
+        !self.responses.borrow().fenced.is_empty()
+    }
+
     /// Returns true if a new response may have to wait.
     pub(crate) fn needs_ticket(&self, is_fenced: bool) -> bool {
-        let order = self.responses.borrow();
-        !order.fenced.is_empty() || is_fenced && (self.has_several_connections() || !order.all.is_empty())
+        self.has_fence()
+            || is_fenced && (self.has_several_connections() || !self.responses.borrow().all.is_empty())
     }
 
     /// Appends a response for `lun`, or for all LUNs, to the order.

@@ -139,7 +139,9 @@ impl Tasks {
         };
         if task.plan.is_none() {
             Refusal::Memory.into()
-        } else if self.table.iter().any(is_receiving) || self.management.awaits_acknowledgement() {
+        } else if self.table.iter().any(is_receiving)
+            || self.nexus.membership().is_some_and(|it| it.session.has_fence())
+        {
             // Other tasks free their memory only after further input.
             Refusal::MemoryBacklog.into()
         } else if task.unit.slow_ops.is_unresponsive() || cx.memory.uses_several_pools() {
