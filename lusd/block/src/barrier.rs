@@ -70,7 +70,8 @@ pub fn may_start(
     if let Some(denial) = unit.barriers.find(arrival, Some(nexus)) {
         return Err(denial);
     }
-    if nexus.aborts() != arrival.aborts {
+    // A LUN that was unmapped and mapped again has a new nexus, which counts from zero.
+    if nexus.aborts() > arrival.aborts {
         return Err(Denial::Aborted { is_certain: true });
     }
     if nexus.has_left() {

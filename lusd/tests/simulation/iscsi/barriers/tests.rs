@@ -84,6 +84,12 @@ fn moves_repeat_no_unit_attention() {
     assert!(errors.is_empty(), "{}", errors.join("\n"));
 }
 
+/// In this run, a host that was once preempted loses and regains a LUN while its copies run.
+#[test]
+fn mapping_a_lun_again_does_not_repeat_an_old_preemption() {
+    assert_eq!(run(428_788_381, false).0.map(|violation| violation.to_string()), None);
+}
+
 #[test]
 fn same_seed_produces_the_same_trace() {
     assert_same_traces(run);
