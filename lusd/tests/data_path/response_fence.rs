@@ -1,10 +1,11 @@
 //! RFC 7143 4.2.2.3.3: no later response overtakes a fenced one, on any connection of the session.
 
+use lus_load::iscsi::request::ping_reply;
 use lusd_scsi::UnitAttention;
 
 use crate::connections::{join, leading, logout_answer, send_logout, start, submit};
 use crate::gateway::{Gateway, HOST};
-use crate::initiator::{Command, Initiator, pattern, tmf};
+use crate::initiator::{Command, Initiator, op, pattern, tmf};
 
 const RESET: (u8, u8, u8) = (6, 0x29, 0x03);
 
@@ -82,6 +83,22 @@ fn later_responses_wait_for_a_unit_attention_in_the_data_of_request_sense() {
     assert_eq!(a.answer(sense).good().data[12..14], [0x29, 0x03]);
     a.assert_quiet();
     b.answer(read).good();
+}
+
+#[test]
+fn ping_reply_with_a_wrong_exp_stat_sn_ends_a_fence() {
+    for error in [-1, 1] {
+        let (_gateway, mut a, mut b, attention) = with_unread_attention();
+        let read = submit(&mut [&mut a, &mut b], 1, &Command::read(0, 8));
+        b.assert_stays_quiet();
+        assert_eq!(a.answer(attention).code(), RESET);
+        a.answers_pings = false;
+        let ping = a.expect_pdu(op::NOP_IN);
+        a.send(&ping_reply(&ping).numbered(a.cmd_sn, a.exp_stat_sn().wrapping_add_signed(error)));
+        b.answer(read).good();
+        // The fence would also end if the target dropped this connection.
+        assert!(a.is_alive());
+    }
 }
 
 #[test]

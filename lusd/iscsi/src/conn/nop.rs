@@ -15,7 +15,13 @@ impl Connection {
             // This NOP-Out either replies to our ping (which other traffic may already have satisfied) or only updates
             // ExpStatSN.
             if pdu.target_transfer_tag != RESERVED_TAG {
-                self.timers.answered(pdu.target_transfer_tag);
+                // The initiator has read every status before the ping, even if its ExpStatSN is wrong. That of libiscsi can
+                // be one too high.
+                if let Some(stat_sn) = self.timers.answered(pdu.target_transfer_tag)
+                    && !self.is_acknowledged(stat_sn)
+                {
+                    self.exp_stat_sn = stat_sn;
+                }
                 self.acknowledgements.ping_answered(pdu.target_transfer_tag);
             }
             return Ok(());

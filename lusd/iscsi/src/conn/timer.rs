@@ -3,6 +3,8 @@
 
 use std::time::{Duration, Instant};
 
+use lusd_sam::Serial;
+
 use super::{Connection, Phase};
 use crate::config::Config;
 use crate::error::CloseReason;
@@ -28,6 +30,8 @@ struct Ping {
     timed_from: Instant,
     /// The unsent bytes that precede the ping in the output queue.
     bytes_ahead: usize,
+    /// The StatSN of the first status after the ping.
+    stat_sn: Serial,
 }
 
 #[derive(Debug)]
@@ -94,10 +98,10 @@ impl Timers {
         }
     }
 
-    /// Records a NOP-Out that replies to the ping with this transfer tag.
-    pub(super) fn answered(&mut self, target_transfer_tag: u32) {
+    /// Records a NOP-Out that replies to the ping with this transfer tag. Returns that ping's StatSN.
+    pub(super) fn answered(&mut self, target_transfer_tag: u32) -> Option<Serial> {
         self.answers_pings = true;
-        self.ping.take_if(|ping| ping.target_transfer_tag == target_transfer_tag);
+        self.ping.take_if(|ping| ping.target_transfer_tag == target_transfer_tag).map(|ping| ping.stat_sn)
     }
 }
 
@@ -230,7 +234,8 @@ impl Connection {
     fn send_ping(&mut self) {
         let target_transfer_tag = self.next_target_transfer_tag();
         let (sent, bytes_ahead) = (self.now, self.out.queued());
-        self.timers.ping = Some(Ping { target_transfer_tag, sent, timed_from: sent, bytes_ahead });
+        self.timers.ping =
+            Some(Ping { target_transfer_tag, sent, timed_from: sent, bytes_ahead, stat_sn: self.stat_sn });
         self.timers.idle = Some(self.now + self.config.nop_interval.min(self.nop_timeout()));
         self.acknowledgements.ping_sent(target_transfer_tag, self.now);
         self.send_nop_in(target_transfer_tag);
