@@ -92,6 +92,8 @@ enum Current {
     Ignored,
     Command(TaskTag),
     DataOut(TaskTag, pdu::DataOut),
+    /// Data-Out for a task that takes no data. The task's response still waits for the end of the PDU.
+    Discarded(TaskTag),
     NopOut(pdu::NopOut),
     Text(pdu::TextRequest),
     Login(pdu::LoginRequest),
@@ -583,7 +585,7 @@ impl Connection {
             self.send_deferred_responses();
         }
         match std::mem::replace(&mut self.current, Current::Ignored) {
-            Current::Ignored => {}
+            Current::Ignored | Current::Discarded(_) => {}
             Current::Command(tag) => self.end_immediate_data(tag, digest_is_good),
             Current::DataOut(tag, pdu) => self.end_data_out(tag, &pdu, digest_is_good),
             Current::Login(pdu) => self.end_login(pdu)?,

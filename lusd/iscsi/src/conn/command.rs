@@ -202,7 +202,7 @@ impl Connection {
     /// True if the PDU that is being received belongs to the task.
     #[inline]
     fn is_current(&self, tag: TaskTag) -> bool {
-        matches!(self.current, Current::Command(current) | Current::DataOut(current, _) if current == tag)
+        matches!(self.current, Current::Command(current) | Current::DataOut(current, _) | Current::Discarded(current) if current == tag)
     }
 
     #[inline]

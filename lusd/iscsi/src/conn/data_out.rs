@@ -141,7 +141,10 @@ impl Connection {
         let Some(tag) = self.session.tasks.find(pdu.initiator_task_tag) else { return Ok(()) };
         let task = self.session.tasks.expect(tag);
         let unsolicited_max = unsolicited_max.min(task.expected_data_transfer_length);
-        let TaskState::Receiving(transfer) = &mut task.state else { return Ok(()) };
+        let TaskState::Receiving(transfer) = &mut task.state else {
+            self.current = Current::Discarded(tag);
+            return Ok(());
+        };
         transfer.progress = self.now;
         let (exp_data_sn, offset, remaining) = if pdu.target_transfer_tag == RESERVED_TAG {
             match transfer.unsolicited {
