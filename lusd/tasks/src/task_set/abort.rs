@@ -125,7 +125,7 @@ impl Tasks {
                     let denial =
                         nexus.and_then(|nexus| may_start(&task.unit, nexus, task.stamp.arrival, None).err());
                     (task.stamp.is_aborted(&task.unit) || matches!(denial, Some(Denial::Aborted { .. })))
-                        .then_some(End::Cleared)
+                        .then(|| self.end_of_aborted(task))
                         .or_else(|| self.lost_destination(tag).map(End::from))
                 }
                 State::Cancelling(_) | State::Held(_) | State::Draining(..) => None,
@@ -145,6 +145,16 @@ impl Tasks {
         }
         if cx.proto.uses_fast_abort() {
             aborted.into_iter().for_each(|lun| cx.proto.report_termination(lun));
+        }
+    }
+
+    /// Returns the end of a running task that was aborted. Only this daemon's barrier on the task's own LU may withhold the
+    /// status: the latched TAS bit says nothing about a barrier of another daemon, or of a copy's other LUs.
+    #[cold]
+    pub(super) fn end_of_aborted(&self, task: &Task) -> End {
+        match self.check_barriers(task) {
+            Err(End::Cleared) => End::Cleared,
+            _ => Refusal::Aborted.into(),
         }
     }
 

@@ -68,6 +68,7 @@ impl Tasks {
             Outcome::Reserved(Reply::Aborted) => {
                 self.check_barriers(task).err().unwrap_or(Refusal::Aborted.into())
             }
+            Outcome::Aborted => self.end_of_aborted(task),
             Outcome::NotWriter => return End::Returned(Wait::Role),
             outcome => end_of(task, operation, outcome),
         };
@@ -84,7 +85,6 @@ fn end_of(task: &Task, Operation { offset, writes, .. }: Operation, outcome: Out
     let error = match outcome {
         Outcome::Reserved(Reply::Answer(Ok(()))) => return End::Good(Bytes::new()),
         Outcome::Data(data) | Outcome::Reserved(Reply::Report(data)) => return End::Data(data),
-        Outcome::Aborted => return End::Cleared,
         Outcome::Moved => return Refusal::Moved.into(),
         Outcome::Late => return Refusal::Late.into(),
         Outcome::Reserved(Reply::Busy) => return Refusal::ReservationQueue.into(),

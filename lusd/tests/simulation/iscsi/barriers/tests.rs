@@ -87,7 +87,28 @@ fn moves_repeat_no_unit_attention() {
 /// In this run, a host that was once preempted loses and regains a LUN while its copies run.
 #[test]
 fn mapping_a_lun_again_does_not_repeat_an_old_preemption() {
-    assert_eq!(run(428_788_381, false).0.map(|violation| violation.to_string()), None);
+    assert_passes(428_788_381);
+}
+
+/// In this run, the next owner resets an LU while the former one still runs its copies.
+#[test]
+fn reset_at_another_owner_does_not_use_an_old_tas_bit() {
+    assert_passes(428_789_615);
+}
+
+#[test]
+fn copy_gets_a_status_after_a_reset_of_its_destination() {
+    assert_passes(428_792_172);
+}
+
+/// In this run, a write gets RESERVATION CONFLICT while its last unsolicited PDU trickles in.
+#[test]
+fn response_waits_for_the_end_of_discarded_data() {
+    assert_passes(428_788_868);
+}
+
+fn assert_passes(seed: u64) {
+    assert_eq!(run(seed, false).0.map(|violation| violation.to_string()), None);
 }
 
 #[test]
