@@ -84,6 +84,14 @@ pub trait Transport {
         false
     }
 
+    /// Returns true if a task's response would now have to wait for its unsolicited data.
+    fn would_defer_response(&self, _tag: TaskTag) -> bool {
+        false
+    }
+
+    /// Drops the responses that wait for unsolicited data, for the commands that another connection has aborted.
+    fn abort_deferred_responses(&mut self, _is_aborted: impl Fn(TaskInfo) -> bool) {}
+
     /// Returns true while a response waits for its command's unsolicited data.
     fn has_deferred_responses(&self) -> bool {
         false

@@ -102,6 +102,29 @@ fn ping_reply_with_a_wrong_exp_stat_sn_ends_a_fence() {
 }
 
 #[test]
+fn write_that_is_aborted_before_its_unsolicited_data_gets_no_later_status() {
+    for is_fenced in [false, true] {
+        let (gateway, unit) = start();
+        let mut a = gateway.session_of(HOST, "MaxConnections=2\0InitialR2T=No\0");
+        let mut b = join(&gateway, &a, 1).unwrap();
+        if is_fenced {
+            unit.scsi.raise(UnitAttention::DeviceReset, None);
+        }
+        let beyond_the_end = Command { unsolicited: 4096, ..Command::write(1 << 30, &pattern(1, 4096)) };
+        let write = a.submit_without_unsolicited(&beyond_the_end);
+        a.assert_stays_quiet();
+        b.cmd_sn = a.cmd_sn;
+        let (sender, other) = if is_fenced { (&mut a, &mut b) } else { (&mut b, &mut a) };
+        let function = sender.submit_tmf(tmf::ABORT_TASK_SET, 0, u32::MAX);
+        sender.assert_stays_quiet();
+        other.assert_stays_quiet();
+        assert_eq!(sender.tmf_answer(function), 0);
+        a.send_unsolicited(write, &beyond_the_end);
+        a.assert_stays_quiet();
+    }
+}
+
+#[test]
 fn fence_ends_with_its_connection() {
     let (_gateway, mut a, mut b, _) = with_unread_attention();
     let read = submit(&mut [&mut a, &mut b], 1, &Command::read(0, 8));

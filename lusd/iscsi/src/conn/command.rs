@@ -16,6 +16,7 @@ use crate::session::tasks::{Task, TaskState};
 /// in the command window. libiscsi (and so QEMU) would stop in the middle of a PDU when the response arrives.
 #[derive(Debug)]
 pub(super) struct DeferredResponse {
+    pub(super) tag: TaskTag,
     pub(super) task: Task,
     /// The initiator task tag of a pending task management function that affects the task.
     pub(super) aborted_by: Option<u32>,
@@ -136,6 +137,7 @@ impl Connection {
         if (pdu_incomplete || task.awaits_unsolicited) && self.phase == Phase::FullFeature {
             let Response { status, sense, data_in, transfer_length } = response;
             return self.deferred.push(DeferredResponse {
+                tag,
                 aborted_by: None,
                 task,
                 status,
@@ -201,7 +203,7 @@ impl Connection {
 
     /// True if the PDU that is being received belongs to the task.
     #[inline]
-    fn is_current(&self, tag: TaskTag) -> bool {
+    pub(super) fn is_current(&self, tag: TaskTag) -> bool {
         matches!(self.current, Current::Command(current) | Current::DataOut(current, _) | Current::Discarded(current) if current == tag)
     }
 

@@ -92,6 +92,15 @@ impl Transport for Connection {
         Self::wakes_others(self)
     }
 
+    fn would_defer_response(&self, tag: TaskTag) -> bool {
+        self.is_current(tag) && self.framer.awaits_data()
+            || self.session.tasks.get(tag).is_some_and(|task| task.awaits_unsolicited)
+    }
+
+    fn abort_deferred_responses(&mut self, is_aborted: impl Fn(TaskInfo) -> bool) {
+        self.drop_deferred_responses(|it| is_aborted(crate::session::tasks::info(it.tag, &it.task)));
+    }
+
     fn has_deferred_responses(&self) -> bool {
         !self.deferred.is_empty()
     }

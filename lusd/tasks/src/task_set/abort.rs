@@ -42,7 +42,10 @@ impl Tasks {
             (State::Draining(earlier, _), Some(until)) => {
                 self.table.put(task, State::Draining(earlier.min(until), Box::new(End::Silent)))
             }
-            (State::Held(held), _) if !held.0.is_fenced() => self.end(task, End::Silent, cx),
+            // A deferred response could follow that of the abort.
+            (State::Held(held), _) if !held.0.is_fenced() || cx.proto.would_defer_response(tag) => {
+                self.end(task, End::Silent, cx)
+            }
             // A host acknowledges nothing after its logout request, so a fenced response is sent at once.
             (State::Held(held), _) if self.management.is_logging_out() => self.release(&task, *held, cx),
             (state @ State::Held(_), _) => self.table.put(task, state),

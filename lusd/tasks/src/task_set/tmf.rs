@@ -18,7 +18,7 @@ use std::sync::Arc;
 
 use lusd_block::lu::Unit;
 use lusd_block::reserve::store_reset;
-use lusd_sam::{Referenced, TmfFunction, TmfRequest, TmfResponse, Transport};
+use lusd_sam::{Referenced, TaskInfo, TmfFunction, TmfRequest, TmfResponse, Transport};
 use lusd_scsi::{AccessState, Lun, UnitAttention};
 use tracing::info;
 
@@ -26,7 +26,6 @@ use super::context::TaskContext;
 use super::luns::Slot;
 use super::management::{DATA_OUT_TIMEOUT, Lookup, Waits};
 use super::state::Tasks;
-use super::task::Task;
 use crate::forward::announce::announce_reset;
 use crate::session::{Abort, AbortOne, Query, SiblingMessage};
 
@@ -236,10 +235,10 @@ impl Tasks {
                 SiblingMessage::Ordering(sibling) => self.order.register_sibling(sibling),
                 SiblingMessage::Query(query) => drop(query.search(cx.proto)),
                 SiblingMessage::AbortOne(AbortOne { command_id, command_sn, found, guard }) => {
-                    let task = cx
-                        .proto
-                        .tasks()
-                        .find(|task| (task.command_id, task.command_sn) == (command_id, command_sn));
+                    let is_named =
+                        |task: TaskInfo| (task.command_id, task.command_sn) == (command_id, command_sn);
+                    cx.proto.abort_deferred_responses(is_named);
+                    let task = cx.proto.tasks().find(|task| is_named(*task));
                     if let Some(named) = task {
                         found.set(true);
                         let tasks = self.abort_tasks(|task| task.tag == named.tag, None, cx);
@@ -260,13 +259,19 @@ impl Tasks {
         cx: &mut TaskContext<'_, impl Transport>,
     ) {
         // An immediate command carries the CmdSN of the next non-immediate command.
-        let is_before = |task: &Task, before| {
-            task.command_sn.is_before(before)
-                || task.command_sn == before && cx.proto.task(task.tag).is_some_and(|it| it.immediate)
+        let is_earlier = |task: TaskInfo| {
+            before.is_none_or(|before| {
+                task.command_sn.is_before(before) || task.command_sn == before && task.immediate
+            })
         };
+        cx.proto.abort_deferred_responses(|task| {
+            let slot = Lun::from_wire(task.lun.to_be_bytes()).and_then(|lun| self.luns.get(lun));
+            is_earlier(task)
+                && unit.as_ref().is_none_or(|unit| slot.is_some_and(|slot| Arc::ptr_eq(&slot.unit, unit)))
+        });
         let mut tags = self.table.select(|task, _| {
             unit.as_ref().is_none_or(|unit| task.is_for(unit))
-                && before.is_none_or(|before| is_before(task, before))
+                && cx.proto.task(task.tag).is_none_or(is_earlier)
         });
         if let Some(task) =
             tags.first().and_then(|tag| cx.proto.task(*tag)).filter(|_| cx.proto.uses_fast_abort())

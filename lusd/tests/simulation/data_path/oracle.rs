@@ -112,7 +112,7 @@ impl Oracle<'_> {
         }
         let is_over = match command.end {
             End::Silent | End::SessionLost | End::NvmeError(_) => false,
-            // A copy that fails does not wait for its read at another daemon, and discards the data.
+            // A copy that fails does not wait for its reads, and discards their data.
             _ if command.is_copy() && !command.end.is_good() && step.written.is_empty() => false,
             End::Good(_) | End::TaskAborted => step.started > command.ended,
             _ => step.started > command.ended || !command.is_copy(),
