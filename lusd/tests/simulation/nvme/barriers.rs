@@ -258,7 +258,6 @@ impl Round {
             };
             numbers.extend((!is_other).then_some(number));
             let refusal = match self.kind {
-                _ if is_fused => Some(status::FAILED_FUSED),
                 Kind::Remap => Some(status::INVALID_NAMESPACE),
                 _ if is_other => None,
                 Kind::PreemptAndAbort => Some(status::RESERVATION_CONFLICT),
@@ -271,7 +270,13 @@ impl Round {
                 self.world.has_remapped.get() && !matches!(op, Op::Copy { disk: from, .. } if from == disk);
             let loses_source = matches!(op, Op::Copy { .. })
                 && (is_reused || matches!(self.kind, Kind::Detach | Kind::Remap));
-            let expected = [Some(status::SUCCESS), refusal, loses_source.then_some(status::INVALID_FIELD)];
+            // Either half of a fused command can get the refusal, and the other half then fails with it.
+            let expected = [
+                Some(status::SUCCESS),
+                refusal,
+                is_fused.then_some(status::FAILED_FUSED),
+                loses_source.then_some(status::INVALID_FIELD),
+            ];
             self.spawn(async move |world| {
                 let is_needless =
                     |status: &u16| !status::is_path_error(*status) && !expected.contains(&Some(*status));
