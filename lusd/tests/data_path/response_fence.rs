@@ -136,7 +136,7 @@ fn fence_ends_with_its_connection() {
 #[test]
 fn abort_task_and_logout_drop_a_held_response_without_waiting_for_the_fence() {
     let (gateway, mut a, mut b, attention) = with_unread_attention();
-    submit(&mut [&mut a, &mut b], 1, &Command::read(0, 8));
+    let first = submit(&mut [&mut a, &mut b], 1, &Command::read(0, 8));
     let cmd_sn = b.cmd_sn;
     let read = submit(&mut [&mut a, &mut b], 1, &Command::read(0, 8));
     b.assert_stays_quiet();
@@ -145,6 +145,7 @@ fn abort_task_and_logout_drop_a_held_response_without_waiting_for_the_fence() {
     b.assert_quiet();
     let logout = send_logout(&mut b, 1, 1);
     assert_eq!(logout_answer(&mut b, logout), 0);
+    assert!(b.is_outstanding(first), "the logout has released a held response");
     assert_eq!(a.answer(attention).code(), RESET);
     a.run(&Command::read(0, 8)).good();
     gateway.wait_memory_freed();
