@@ -158,7 +158,9 @@ def apply_without_disk(world: World, choices: Choices) -> None:
     spec["disks"] = [it for it in spec["disks"] if it["name"] != disk.name]
     spec["schedules"] = [it for it in spec.get("schedules", []) if it.get("disk") != disk.name]
     for owner in (it for target in spec["targets"] for it in (target, *target.get("hosts", []), *target.get("groups", []))):
-        owner["luns"] = [lun for lun in owner.get("luns", []) if lun["disk"] != disk.name]
+        # An entry with `listed: false` must not get this key.
+        if "luns" in owner:
+            owner["luns"] = [lun for lun in owner["luns"] if lun["disk"] != disk.name]
     label, text = f"export-without-{disk}", json.dumps(spec)
     if choices.chance("confirmed at once", 0.5) or not _apply(world, source, label, text, ["--prune"]):
         _apply(world, source, label, text, ["--prune", REALLY], must=True)
