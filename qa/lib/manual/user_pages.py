@@ -114,7 +114,7 @@ TYPED = {
         *("iscsiadm ", "multipath -", "multipathd ", "umount ", "sg_", "systemctl restart iscsid "),
         *("mkfs.ext4 ", "mount ", "while date "),
     ),
-    Place.CLUSTER: ("lus ", "ceph ", "rbd ", "rados ", "printf ", "openssl ", "rm gateway.json", "sed ", "umask ", "qemu-img "),
+    Place.CLUSTER: ("lus ", "ceph ", "rbd ", "rados ", "printf ", "openssl ", "rm gateway.json", "sed ", "umask ", "qemu-img ", "qemu-io "),
 }
 
 
