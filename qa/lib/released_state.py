@@ -25,6 +25,7 @@ ANSWERS = {
     "lu-group-snap-ls": "lu group snap ls db",
     "apply": "apply --dry-run -i {folder}/spec.yaml",
     "native-status": "native status",
+    "restriction-ls": "restriction ls",
 }
 
 

@@ -70,6 +70,11 @@ const ALTERNATIVES: &[(&str, &[&str])] = &[
         "[--lu <lu>] [--pool <pool>] [--portal <address>]",
         &["--lu <lu>", "--pool <pool>", "--portal <address>"],
     ),
+    ("[--fs-type ext4|xfs] [--shared]", &["[--fs-type ext4|xfs]", "[--shared]"]),
+    (
+        "[--target <iqn>] [--host <initiator_iqn>] [--lu <lu>] [--all]",
+        &["--target <iqn> [--host <initiator_iqn>] [--lu <lu>]", "--all"],
+    ),
 ];
 
 /// Expands a usage line into its valid forms if it contains a fragment from [`ALTERNATIVES`]. Otherwise returns the
