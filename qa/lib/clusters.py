@@ -40,16 +40,17 @@ class Cluster(qa.Cluster):
 
     @classmethod
     @contextlib.contextmanager
-    def private(cls, name, lusds, osds=1, fsid=None, pools=(), hosts=False, profile=None, options=(), osd_size=None):
+    def private(cls, name, lusds, osds=1, fsid=None, pools=(), hosts=False, profile=None, options=(), osd_size=None, nodes=False):
         """A cluster of the check's own, destroyed afterwards; with `hosts` its daemons can be cut off. `options` are NAME=VALUE, for ceph.conf."""
         path = qa.BUILD / name
         qa.run([VSTART, "destroy", "--dir", path], check=False, timeout=60)
         qa.say(f"starting a cluster with {lusds} daemons in {path}")
         more = [*(("--fsid", fsid) if fsid else ()), *(("--hosts",) if hosts else ()), *(word for pool in pools for word in ("--pool", pool))]
+        more += ["--nodes"] if nodes else []
         more += ["--profile", profile] if profile else []
         more += ["--osd-size", osd_size] if osd_size else []
         more += [word for option in options for word in ("--option", option)]
-        qa.run([VSTART, "up", "--dir", path, "--port-base", PRIVATE_PORT_BASE, "--osds", osds, "--lusds", lusds, "--no-build", *more], timeout=180)
+        qa.run([VSTART, "up", "--dir", path, "--port-base", PRIVATE_PORT_BASE, "--osds", osds, "--lusds", lusds, "--no-build", *more], timeout=360 if nodes else 180)
         try:
             with ports.hold_running(vstart.Cluster(path).state["port_base"]):
                 yield cls(_vstart_env(path))

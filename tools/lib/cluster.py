@@ -1,5 +1,7 @@
 """One Ceph cluster with LUS daemons in one folder: all on loopback, or each daemon on a host of its own (network.py).
 
+With `nodes`, those hosts also run Ceph: mon.a, osd.0 and lus.a share the first one, and so on. There are three monitors then.
+
     DIR/vstart.json      what was asked for (counts, ports, fsid); also the mark that DIR is ours
     DIR/ceph.conf        the only configuration that anything here reads
     DIR/keyring          client.admin; DIR/lus.a/keyring, DIR/osd.0/keyring ... each daemon's own
@@ -52,7 +54,7 @@ CEPH_CONF = """\
 # Written by tools/vstart at each `up`. Everything of this cluster is below {dir}.
 [global]
 fsid = {fsid}
-mon host = [v2:{address}:{mon_port}]
+mon host = {monitors}
 public addr = {address}
 cluster addr = {address}
 ms bind msgr1 = false
@@ -71,7 +73,7 @@ osd pool default pg autoscale mode = off
 osd pool default size = {size}
 
 [mon]
-mon data = {dir}/mon.a
+mon data = {dir}/mon.$id
 admin socket = {dir}/run/$name.asok
 mon cluster log file = {dir}/log/cluster.log
 auth allow insecure global id reclaim = false
@@ -135,7 +137,17 @@ class Cluster:
 
     def names(self):
         """All daemons' names, in starting order."""
-        return ["mon.a", "mgr.x", *self.osd_names(), *self.lusd_names()]
+        return [*self.mon_names(), "mgr.x", *self.osd_names(), *self.lusd_names()]
+
+    def mon_names(self) -> list[str]:
+        return [f"mon.{id_}" for id_ in ("abc" if self.state.get("nodes") else "a")]
+
+    def host_of(self, name: str) -> str | None:
+        """The ID of the network namespace in which a daemon runs, or None if it runs in this machine's own."""
+        kind, _, id_ = name.partition(".")
+        if kind == "mgr" or not self.state.get("hosts" if kind == "lus" else "nodes"):
+            return None
+        return network.IDS[int(id_)] if kind == "osd" else id_
 
     def osd_names(self):
         """osd.0 and on."""
@@ -180,10 +192,13 @@ class Cluster:
         # Daemons on one address cannot share the discovery port. The I/O port answers discovery too.
         return [f"--lus-nvme-portals={self.nvme_portal(name)}", *([] if self.state.get("hosts") else ["--lus-nvme-discovery-port=0"])]
 
-    def address(self):
-        """Where monitor, manager and OSDs listen."""
+    def address(self, name="mgr.x"):
+        """Where a daemon of Ceph listens. Without `nodes`, they all have the same address."""
         number = self.state.get("hosts")
-        return network.address("ceph", number) if number else "127.0.0.1"
+        return network.address("ceph", number, self.host_of(name)) if number else "127.0.0.1"
+
+    def _mon_address(self, name: str) -> str:
+        return f"[v2:{self.address(name)}:{self.mon_port()}]"
 
     def network(self):
         """The networks of the daemons' hosts, as they are now; None for a cluster on loopback."""
@@ -227,8 +242,8 @@ class Cluster:
         return self.dir == DEFAULT_DIR
 
     def health(self):
-        """Ceph's own word on itself; None where the monitor does not run."""
-        if not self.process("mon.a").pid():
+        """Ceph's own word on itself; None where too few monitors run."""
+        if 2 * sum(bool(self.process(name).pid()) for name in self.mon_names()) <= len(self.mon_names()):
             return None
         return self.command(self.rados(), "health")["status"]
 
@@ -263,11 +278,12 @@ class Cluster:
 
     # up
 
-    def prepare(self, osds, lusds, port_base, osd_size, listen, pools, profile, conf=None, hosts=None, fsid=None, prebuilt=None):
+    def prepare(self, osds, lusds, port_base, osd_size, listen, pools, profile, conf=None, hosts=None, fsid=None, prebuilt=None, nodes=False):
         """Writes down what is wanted (None: as it was, or the default) and makes keys and configuration. Starts nothing.
 
         `conf` is {section: {option: value}}: options for ceph.conf beside and before those that vstart writes. `hosts` makes the networks on which each LUS daemon
-        is a host of its own. `prebuilt` is an origin of prebuilt.py; a `profile` without one returns to cargo's programs."""
+        is a host of its own. `prebuilt` is an origin of prebuilt.py; a `profile` without one returns to cargo's programs.
+        `nodes` puts the monitors and OSDs of a new cluster on those hosts too."""
         if len(str(self.dir)) > MAX_DIR:
             raise Failure(
                 f"{self.dir} is too long: {len(str(self.dir))} characters; a Unix socket's path below it allows {MAX_DIR}",
@@ -286,11 +302,14 @@ class Cluster:
             self.state = {"fsid": str(fsid or uuid.uuid4()), "osds": 0, "lusds": 0, "listen": "127.0.0.1", "pools": []}
             self.state["profile"] = build.default_profile("dev")
             self.state["osd_size"] = osd_size or 16 << 30
+            self.state["nodes"] = nodes
             self._set_hosts(hosts)
             self.state["port_base"] = self._free_base(port_base or ports.BASE)
             progress("cluster", f"new in {self.dir}, ports from {self.state['port_base']}")
             osds, lusds = osds or 1, 1 if lusds is None else lusds
         else:
+            if nodes and not self.state.get("nodes"):
+                raise Failure("only a new cluster can get --nodes", f"first: tools/vstart destroy --dir {self.dir}")
             if self._set_hosts(hosts):
                 self._move(self._free_base(port_base or self.state["port_base"]))
             elif port_base not in (None, self.state["port_base"]):
@@ -321,7 +340,7 @@ class Cluster:
         self.state["pools"] = sorted({*self.state["pools"], *pools})
         if conf is not None:
             self.state["conf"] = conf
-        for folder in ("run", "log", "crash", "mon.a", "mgr.x"):
+        for folder in ("run", "log", "crash", *self.mon_names(), "mgr.x"):
             (self.dir / folder).mkdir(exist_ok=True)
         self.save()
         self._write_conf()
@@ -331,8 +350,10 @@ class Cluster:
         """Starts monitor, manager and OSDs that are missing, and makes what the cluster must have."""
         procs.raise_file_limit()
         missing = [name for name in self.names() if not name.startswith("lus.") and not self.process(name).pid()]
+        if self.state.get("nodes"):
+            self.network().add(sorted({self.host_of(name) for name in self.names()} - {None}))
         mkfs = self._begin_osd_mkfs()
-        fresh = self._start_mon()
+        fresh = self._start_mons()
         rados = self.rados()
         hurry = {"who": "mon", "name": "paxos_propose_interval"}
         if missing:
@@ -564,11 +585,13 @@ class Cluster:
         if (self.dir / "mon.a" / "store.db").exists():
             monmap = self.dir / "monmap"
             self._tool("ceph-mon", "-i", "a", "-c", self.conf, "--extract-monmap", monmap)
-            self._tool("monmaptool", "--rm", "a", monmap)
-            self._tool("monmaptool", "--addv", "a", f"[v2:{self.address()}:{base}]", monmap)
+            for name in self.mon_names():
+                self._tool("monmaptool", "--rm", name[4:], monmap)
+                self._tool("monmaptool", "--addv", name[4:], self._mon_address(name), monmap)
             self.save()
             self._write_conf()
-            self._tool("ceph-mon", "-i", "a", "-c", self.conf, "--inject-monmap", monmap)
+            for name in self.mon_names():
+                self._tool("ceph-mon", "-i", name[4:], "-c", self.conf, "--inject-monmap", monmap)
 
     def _require_stopped(self, why, names):
         running = [name for name in names if self.process(name).pid()]
@@ -581,13 +604,16 @@ class Cluster:
             dir=self.dir,
             fsid=self.state["fsid"],
             address=self.address(),
-            mon_port=base,
+            monitors=",".join(map(self._mon_address, self.mon_names())),
             port_min=base + ports.OTHERS,
             port_max=base + ports.STEP - 1,
             size=self._size(),
             osd_size=self.state["osd_size"],
             module_path=modules.option(self.dir / "mgr-modules"),
         )
+        for name in (*self.mon_names(), *self.osd_names()):
+            if self.host_of(name):
+                text += f"\n[{name}]\npublic addr = {self.address(name)}\ncluster addr = {self.address(name)}\n"
         for name in self.lusd_names():
             text += f"\n[client.{name}]\nkeyring = {self.dir}/{name}/keyring\nlog file = {self.log(name)}\n"
         self.conf.write_text(_with_options(text, self.state.get("conf", {})))
@@ -643,37 +669,41 @@ class Cluster:
         if process.pid():
             return None
         progress(name, "starts")
+        if self.host_of(name) and not name.startswith("lus."):
+            argv = [*self.network().enter(self.host_of(name)), *argv]
         argv = [str(word) for word in argv]
         (self.dir / "run" / f"{name}.argv").write_text(json.dumps(argv) + "\n")
         process.start(argv)
         return process
 
-    def _start_mon(self):
-        """Makes the monitor's store where it is missing and starts it; True if it is a new one."""
-        data = self.dir / "mon.a"
-        fresh = not (data / "done").exists()
+    def _start_mons(self):
+        """Makes the monitors' stores where they are missing and starts them; True if they are new ones."""
+        fresh = not (self.dir / "mon.a" / "done").exists()
         if fresh:
             monmap, keys = self.dir / "monmap", self.dir / "mon.keyring"
             monmap.unlink(missing_ok=True)
-            # ceph-mon makes a store in an empty folder only, and keeps its own key there.
-            shutil.rmtree(data)
-            data.mkdir()
             self._tool("monmaptool", "--create", "--fsid", self.state["fsid"], "--enable-all-features", monmap)
-            self._tool("monmaptool", "--addv", "a", f"[v2:{self.address()}:{self.mon_port()}]", monmap)
+            for name in self.mon_names():
+                self._tool("monmaptool", "--addv", name[4:], self._mon_address(name), monmap)
             # The monitor imports all of these, so that no start waits for a round of `auth add` commands.
             with open(os.open(keys, os.O_CREAT | os.O_TRUNC | os.O_WRONLY, 0o600), "w") as file:
                 file.write(self._new_key("mon.") + _caps_lines(self._caps("mon.")))
                 for entity, keyring in self._entities():
                     file.write(keyring.read_text() + _caps_lines(self._caps(entity)))
-            self._tool("ceph-mon", "--mkfs", "-i", "a", "-c", self.conf, "--monmap", monmap, "--keyring", keys)
+            for name in self.mon_names():
+                # ceph-mon makes a store in an empty folder only, and keeps its own key there.
+                shutil.rmtree(self.dir / name)
+                (self.dir / name).mkdir()
+                self._tool("ceph-mon", "--mkfs", "-i", name[4:], "-c", self.conf, "--monmap", monmap, "--keyring", keys)
             keys.unlink()
-            (data / "done").touch()
+            (self.dir / "mon.a" / "done").touch()
         if not self.process("mon.a").pid() and not ports.free(self.mon_port(), self.address()):
             # It would not start, and whoever listens there would answer for it.
             raise Failure(f"port {self.mon_port()} of mon.a is taken", f"let the cluster move: tools/vstart up --dir {self.dir}")
-        process = self._start("mon.a", ["ceph-mon", "-f", "-i", "a", "-c", self.conf])
-        if process:
-            self._wait("mon.a to listen", "mon.a", lambda: ports.connects(self.address(), self.mon_port()), process)
+        started = {name: self._start(name, ["ceph-mon", "-f", "-i", name[4:], "-c", self.conf]) for name in self.mon_names()}
+        for name, process in started.items():
+            if process:
+                self._wait(f"{name} to listen", name, lambda: ports.connects(self.address(name), self.mon_port()), process)
         return fresh
 
     def _import_keys(self, rados):

@@ -53,6 +53,7 @@ last `up`. Counts only grow.
     tools/vstart up --dir /tmp/second --port-base 14000     one more cluster, on other ports
     tools/vstart up --lusds 2 --hosts                       lus.a and lus.b on hosts of their own, which can be cut off (root)
     tools/vstart up --lusds 2 --hosts --portals 2           the same with two floating portals; `env` exports LUS_FLOATING_PORTALS
+    tools/vstart up --osds 4 --lusds 3 --nodes              four hosts with an OSD each; the first three also run a monitor and a daemon (root)
 """
 
 CUT = """\
@@ -68,6 +69,7 @@ loses its carrier. What is cut stays so, also over a restart of the daemon, unti
 Each daemon's host is the network namespace lusN-ID (`tools/vstart status` says N), with the interfaces `ceph` (198.18.N.10 for lus.a, .11 for lus.b ...)
 and `public` (198.19.N.10 ...). This machine is 198.18.N.1, where Ceph listens, and 198.19.N.1. To look around: ip netns exec lusN-a ss -tn
 `public` also has IPv6: fd4c:5553:N::10 for lus.a and ::1 for this machine, with N in hexadecimal. Addresses from 198.19.N.100 and ::100 are for floating portals.
+With `up --nodes`, the first host also runs mon.a and osd.0, the second mon.b and osd.1, and so on. A cut of `ceph` then cuts those off too.
 """
 
 # What the demo says at its start.
@@ -80,6 +82,8 @@ STATUS_EXIT = "Exits with 0 if everything runs, 3 if something does not, 2 if th
 def main():
     """Reads the command line and runs one command."""
     options = _parser().parse_args()
+    if getattr(options, "nodes", False):
+        options.hosts = True
     # librados itself would take options from CEPH_ARGS.
     for name in set(os.environ) - set(procs.clean_environment()):
         del os.environ[name]
@@ -141,6 +145,7 @@ def _parser():
         action="store_true",
         help="each LUS daemon in a network namespace of its own, which `cut` and `heal` are for (takes root; stays so at the next `up`)",
     )
+    shape.add_argument("--nodes", action="store_true", help="like --hosts, and those hosts also run the OSDs and three monitors (only for a new cluster)")
     shape.add_argument(
         "--portals", type=_number(0, network.MAX_FLOATING), metavar="K", help="floating portals, from 198.19.N.100 (default 0; needs --hosts)"
     )
@@ -212,6 +217,7 @@ def _start(options, cluster, install):
         pools=options.pool,
         profile=options.profile,
         hosts=options.hosts,
+        nodes=options.nodes,
         fsid=options.fsid,
         prebuilt=options.prebuilt,
         conf={"global": dict(options.option)} if options.option else None,
@@ -328,11 +334,11 @@ def _daemon_status(cluster, name, cuts):
     if name.startswith("lus."):
         address = cluster.portal(name)
     elif name.startswith("mon."):
-        address = f"{cluster.address()}:{cluster.mon_port()}"
+        address = f"{cluster.address(name)}:{cluster.mon_port()}"
     return {
         "name": name,
         "state": "running" if pid else "stopped",
-        "cut": cuts.get(_id(name), []) if name.startswith("lus.") else [],
+        "cut": cuts.get(cluster.host_of(name), []),
         "pid": pid,
         "started": process.started_at() if pid else None,
         "address": address,
