@@ -46,6 +46,7 @@ EXTRA: dict[str, tuple[Group, ...]] = {
     "nvme-admin": ({"openssl": "openssl"},),
     "one-pool-hangs": (packages.BUILD,),
     "operations": (_REST_API,),
+    "outages-linux": (packages.VM,),
     "packages": _SYSTEM,
     "partitions": ({"nftables": "nft"},),
     "rejecting-firewall": ({"nftables": "nft"},),
