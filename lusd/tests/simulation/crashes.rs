@@ -11,6 +11,7 @@ use tokio::time::sleep;
 
 use crate::daemon::Daemon;
 use crate::sim::lock;
+use crate::tests::env_number;
 use crate::world::{ProcessFault, World, lu_id, lu_index};
 use crate::{fault, host, takeover};
 
@@ -18,6 +19,10 @@ pub(crate) const VERSION: &str = "simulated";
 const SECOND: Duration = Duration::from_secs(1);
 const NEVER: Duration = Duration::from_secs(86_400);
 const LUS: usize = 8;
+/// The clusters that suffer each bug: the number of daemons, and whether the first one that crashes stays down.
+const SHAPES: [(usize, bool); 5] = [(2, false), (3, true), (1, false), (2, true), (3, false)];
+/// A test runs one shape for this many of `LUS_SIM_SEEDS`, so the default of 50 runs them all.
+const SEEDS_PER_SHAPE: u64 = 10;
 
 /// A kind of librbd call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -130,7 +135,9 @@ fn simulate(run: impl Future<Output = ()>) {
 }
 
 fn assert_contained(bug: Bug, seconds: u32, expected: std::ops::RangeInclusive<usize>) {
-    for (daemons, is_first_lost) in [(1, false), (2, false), (2, true), (3, false), (3, true)] {
+    let count =
+        env_number("LUS_SIM_SEEDS").map_or(SHAPES.len(), |seeds| seeds.div_ceil(SEEDS_PER_SHAPE) as usize);
+    for (daemons, is_first_lost) in SHAPES.into_iter().take(count) {
         let bug = Bug { is_first_lost, ..bug };
         eprintln!("{daemons} daemons, {bug:?}");
         simulate(async {

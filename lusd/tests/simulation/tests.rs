@@ -187,12 +187,6 @@ fn same_seed_produces_the_same_trace() {
     }
 }
 
-/// Injects `process_fault` at each step in a separate run, and asserts that no invariant is violated.
-fn at_every_step(process_fault: ProcessFault) {
-    let errors = check_in_parallel(STEPS, |step| at_step(step, process_fault));
-    assert!(errors.is_empty(), "{}", errors.join("\n"));
-}
-
 /// Tries seeds until one reaches `step`. Returns an error message if a run fails or none reaches the step.
 fn at_step(step: &'static str, process_fault: ProcessFault) -> Option<String> {
     for seed in 0..STEP_SEEDS {
@@ -207,16 +201,6 @@ fn at_step(step: &'static str, process_fault: ProcessFault) -> Option<String> {
         }
     }
     Some(format!("no run reaches the step {step}"))
-}
-
-#[test]
-fn invariants_hold_with_a_crash_at_every_step() {
-    at_every_step(CRASH);
-}
-
-#[test]
-fn invariants_hold_with_a_daemon_paused_at_every_step() {
-    at_every_step(STOP);
 }
 
 #[test]
@@ -367,29 +351,50 @@ pub(crate) fn check_in_parallel<T: Sync>(
     errors.into_inner().unwrap_or_else(|poisoned| poisoned.into_inner())
 }
 
-/// Returns the rule tests whose scenario has `LUS_SIM_SCENARIO` in its name, by default all.
-fn selected_rule_tests() -> Vec<&'static RuleTest> {
-    let wanted = std::env::var("LUS_SIM_SCENARIO").unwrap_or_default();
-    let selected: Vec<_> =
-        RULE_TESTS.iter().filter(|test| format!("{:?}", test.scenario).contains(&wanted)).collect();
-    assert!(!selected.is_empty(), "no scenario matches {wanted}");
-    selected
-}
+/// These tests take minutes, so `tools/check --ci` leaves them to `--full`.
+mod exhaustive {
+    use super::*;
 
-/// Tries up to `LUS_SIM_SEARCH` seeds for each rule.
-#[test]
-fn every_disabled_rule_causes_an_invariant_violation() {
-    let seeds = env_number("LUS_SIM_SEARCH").unwrap_or(RULE_SEEDS);
-    let errors = check_in_parallel(&selected_rule_tests(), |rule_test| rule_test.check_detected(seeds));
-    assert!(errors.is_empty(), "{}", errors.join("\n"));
-}
+    /// Injects `process_fault` at each step in a separate run, and asserts that no invariant is violated.
+    fn at_every_step(process_fault: ProcessFault) {
+        let errors = check_in_parallel(STEPS, |step| at_step(step, process_fault));
+        assert!(errors.is_empty(), "{}", errors.join("\n"));
+    }
 
-/// Control test: the same scenarios pass when no rule is disabled.
-#[test]
-fn scenarios_pass_with_every_rule_enabled() {
-    let errors = check_in_parallel(&selected_rule_tests(), |rule_test| {
-        let plan = Plan { disabled: &[], ..rule_test.plan(0) };
-        run(plan).violation.map(|_| describe(plan))
-    });
-    assert!(errors.is_empty(), "{}", errors.join("\n"));
+    #[test]
+    fn invariants_hold_with_a_crash_at_every_step() {
+        at_every_step(CRASH);
+    }
+
+    #[test]
+    fn invariants_hold_with_a_daemon_paused_at_every_step() {
+        at_every_step(STOP);
+    }
+
+    /// Returns the rule tests whose scenario has `LUS_SIM_SCENARIO` in its name, by default all.
+    fn selected_rule_tests() -> Vec<&'static RuleTest> {
+        let wanted = std::env::var("LUS_SIM_SCENARIO").unwrap_or_default();
+        let selected: Vec<_> =
+            RULE_TESTS.iter().filter(|test| format!("{:?}", test.scenario).contains(&wanted)).collect();
+        assert!(!selected.is_empty(), "no scenario matches {wanted}");
+        selected
+    }
+
+    /// Tries up to `LUS_SIM_SEARCH` seeds for each rule.
+    #[test]
+    fn every_disabled_rule_causes_an_invariant_violation() {
+        let seeds = env_number("LUS_SIM_SEARCH").unwrap_or(RULE_SEEDS);
+        let errors = check_in_parallel(&selected_rule_tests(), |rule_test| rule_test.check_detected(seeds));
+        assert!(errors.is_empty(), "{}", errors.join("\n"));
+    }
+
+    /// Control test: the same scenarios pass when no rule is disabled.
+    #[test]
+    fn scenarios_pass_with_every_rule_enabled() {
+        let errors = check_in_parallel(&selected_rule_tests(), |rule_test| {
+            let plan = Plan { disabled: &[], ..rule_test.plan(0) };
+            run(plan).violation.map(|_| describe(plan))
+        });
+        assert!(errors.is_empty(), "{}", errors.join("\n"));
+    }
 }

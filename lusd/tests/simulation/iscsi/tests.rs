@@ -114,30 +114,35 @@ fn same_seed_produces_the_same_trace() {
     assert_same_traces(run);
 }
 
-/// Tries the scenarios and up to `LUS_SIM_SEARCH` seeds for each check. [`crate::nvme`] tests the writer role.
-#[test]
-fn every_disabled_check_causes_a_violation() {
-    let seeds = env_number("LUS_SIM_SEARCH").unwrap_or(CHECK_SEEDS);
-    let checks: Vec<_> = Check::ALL.iter().copied().filter(|check| *check != Check::Role).collect();
-    let errors = check_in_parallel(&checks, |&check| {
-        let (kind, plans) = search(check, seeds);
-        for plan in plans {
-            Check::disable(Some(check));
-            let found = violation(plan).filter(|violation| violation.kind == kind);
-            Check::disable(None);
-            if let Some(violation) = found.filter(|_| violation(plan).is_none()) {
-                print_uncaptured(&format!("{check:?}, {plan:?}: {violation}"));
-                return None;
-            }
-        }
-        Some(format!("{check:?}: no violation in {seeds} seeds"))
-    });
-    assert!(errors.is_empty(), "{}", errors.join("\n"));
-}
-
 #[test]
 fn hosts_see_a_valid_history_in_the_scenarios() {
     let errors: Vec<_> =
         scenarios().filter_map(|plan| Some(format!("{plan:?}: {}", violation(plan)?))).collect();
     assert!(errors.is_empty(), "{}", errors.join("\n"));
+}
+
+/// These tests take minutes, so `tools/check --ci` leaves them to `--full`.
+mod exhaustive {
+    use super::*;
+
+    /// Tries the scenarios and up to `LUS_SIM_SEARCH` seeds for each check. [`crate::nvme`] tests the writer role.
+    #[test]
+    fn every_disabled_check_causes_a_violation() {
+        let seeds = env_number("LUS_SIM_SEARCH").unwrap_or(CHECK_SEEDS);
+        let checks: Vec<_> = Check::ALL.iter().copied().filter(|check| *check != Check::Role).collect();
+        let errors = check_in_parallel(&checks, |&check| {
+            let (kind, plans) = search(check, seeds);
+            for plan in plans {
+                Check::disable(Some(check));
+                let found = violation(plan).filter(|violation| violation.kind == kind);
+                Check::disable(None);
+                if let Some(violation) = found.filter(|_| violation(plan).is_none()) {
+                    print_uncaptured(&format!("{check:?}, {plan:?}: {violation}"));
+                    return None;
+                }
+            }
+            Some(format!("{check:?}: no violation in {seeds} seeds"))
+        });
+        assert!(errors.is_empty(), "{}", errors.join("\n"));
+    }
 }

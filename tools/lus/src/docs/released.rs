@@ -1,6 +1,7 @@
 //! Compatibility tests: every command, option and exit code in the CLI reference of a released version must still
 //! exist.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use clap::{ArgAction, Command};
@@ -135,6 +136,8 @@ fn required(form: &str) -> String {
 
 #[test]
 fn released_command_lines_still_parse() {
+    // Most lines are in every release, and building the command tree for each of them is slow.
+    let mut parsed = BTreeSet::new();
     for (commit, reference) in references() {
         let forms =
             between(&between(&reference, "## Commands", "## Global options").join("\n"), "```", "```")
@@ -146,7 +149,9 @@ fn released_command_lines_still_parse() {
             let short = required(&form);
             for choice in 0..5 {
                 for words in [sample_args(&form, choice), sample_args(&short, choice)] {
-                    if let Err(error) = command().try_get_matches_from(&words) {
+                    if parsed.insert(words.clone())
+                        && let Err(error) = command().try_get_matches_from(&words)
+                    {
                         panic!("{commit}: `{}` is not taken any more: {error}", words.join(" "));
                     }
                 }
