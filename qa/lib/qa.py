@@ -11,6 +11,7 @@ import fcntl
 import json
 import os
 import pathlib
+import random
 import re
 import shlex
 import shutil
@@ -92,6 +93,11 @@ def _require_health_codes() -> None:
 def full():
     """Whether the long form of a check is wanted: QA_FULL=1."""
     return os.environ.get("QA_FULL") == "1"
+
+
+def seed() -> int:
+    """The seed of a test that was given none: QA_SEED, which tools/check sets for each step, or else a random one."""
+    return int(os.environ.get("QA_SEED") or random.SystemRandom().getrandbits(30))
 
 
 def digest_wanted():

@@ -18,6 +18,7 @@ from tasks import lusd
 QA = pathlib.Path(__file__).resolve().parents[1]
 sys.path.insert(0, str(QA / "lib"))
 import c_sources  # noqa: E402
+import qa  # noqa: E402
 
 log = logging.getLogger(__name__)
 
@@ -36,7 +37,7 @@ def task(ctx: Any, config: dict[str, Any] | None) -> None:
 
         client: client.0
         seconds: 220            how long new steps are started
-        seed: a random number   of the first episode
+        seed: QA_SEED or random of the first episode
         pools: [rbd]            pools for images; the daemons must be allowed to use them
         data_pools: []          pools for the data of images
         options: []             more options of the test, such as [--weight, flatten=5]
@@ -45,7 +46,7 @@ def task(ctx: Any, config: dict[str, Any] | None) -> None:
     (remote,) = ctx.cluster.only(settings["client"]).remotes
     folder = f"{misc.get_testdir(ctx)}/admin-model"
     options = ["--exclusive", "--verbose", "--seconds", settings["seconds"], *settings["options"]]
-    options += [] if settings["seed"] is None else ["--seed", settings["seed"]]
+    options += ["--seed", qa.seed() if settings["seed"] is None else settings["seed"]]
     options += [word for option, key in (("--pool", "pools"), ("--data-pool", "data_pools")) for pool in settings[key] for word in (option, pool)]
     try:
         _upload(remote, folder)

@@ -3,7 +3,6 @@ Kill lusd in the middle of writes
 """
 import logging
 import pathlib
-import random
 import sys
 
 from tasks import lusd
@@ -11,6 +10,7 @@ from teuthology.exceptions import ConfigError
 
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[1] / 'lib'))
 import kill_rounds  # noqa: E402
+import qa  # noqa: E402
 import remote_client  # noqa: E402
 
 log = logging.getLogger(__name__)
@@ -52,12 +52,12 @@ def task(ctx, config):
         client: client.0            where the client runs
         daemon: a                   which daemon is killed; it must be the only one
         rounds: 5
-        seed: a random number       of the moments and of what is written; it is logged
+        seed: QA_SEED or random     of the moments and of what is written; it is logged
         image: rbd/qa-durability    made and removed
     """
     config = _merged(ctx, config)
     (remote,) = ctx.cluster.only(config['client']).remotes
-    seed = random.SystemRandom().getrandbits(32) if config['seed'] is None else int(config['seed'])
+    seed = qa.seed() if config['seed'] is None else int(config['seed'])
     log.info('seed %d', seed)
     role = config['client']
     with remote_client.compiled(ctx, remote, role, 'durability') as folder, remote_client.disks(remote, IQN, [config['image']], kill_rounds.SIZE_MIB):

@@ -19,6 +19,7 @@ sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[1] / "lib"))
 import faults  # noqa: E402
 import mixed_versions  # noqa: E402
 import path_rounds  # noqa: E402
+import qa  # noqa: E402
 import remote_client  # noqa: E402
 from nvme_linux import load, testbed  # noqa: E402
 
@@ -111,7 +112,7 @@ def task(ctx, config):
         disks: 6
         writers: 4              of each disk, with a command each
         largest: 96             blocks of 4 KiB of the largest write; four in five have one
-        seed: a random number   of the moments and of what is written; it is logged
+        seed: QA_SEED or random of the moments and of what is written; it is logged
         limits:                 the client's (its first lines name them), in seconds.
           noop: 1               With these the figures are LUS' own, and not how long a host
           noop-timeout: 2       waits for a daemon that is gone. They stay as they are
@@ -172,7 +173,7 @@ def make_fault(ctx, name, images, seconds, victims=()):
 
 
 def _seed(config):
-    seed = random.SystemRandom().getrandbits(32) if config["seed"] is None else int(config["seed"])
+    seed = qa.seed() if config["seed"] is None else int(config["seed"])
     log.info("seed %d", seed)
     return seed
 

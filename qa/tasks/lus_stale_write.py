@@ -16,6 +16,7 @@ sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[1] / "lib"))
 import faults  # noqa: E402
 import kill_rounds  # noqa: E402
 import native  # noqa: E402
+import qa  # noqa: E402
 import remote_client  # noqa: E402
 import stale_rounds  # noqa: E402
 
@@ -88,12 +89,12 @@ def task(ctx, config):
         rounds: 1
         disks: 5
         depth: 8                blocks of each disk; there is one write to each
-        seed: a random number   of the moments; it is logged
+        seed: QA_SEED or random of the moments; it is logged
     """
     config = _merged(ctx, config)
     role = config["client"]
     (remote,) = ctx.cluster.only(role).remotes
-    seed = random.SystemRandom().getrandbits(32) if config["seed"] is None else int(config["seed"])
+    seed = qa.seed() if config["seed"] is None else int(config["seed"])
     log.info("seed %d", seed)
     images = [IMAGE % number for number in range(config["disks"])]
     with remote_client.compiled(ctx, remote, role, "stale") as folder, remote_client.disks(remote, IQN, images, SIZE_MIB):

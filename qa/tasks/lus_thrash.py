@@ -21,6 +21,7 @@ from tasks import ceph, lusd  # type: ignore[attr-defined]  # ceph is that of ce
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[1] / "lib"))
 import native  # noqa: E402
 import path_rounds  # noqa: E402
+import qa  # noqa: E402
 import remote_client  # noqa: E402
 import thrash  # noqa: E402
 from nvme_linux import load, testbed  # noqa: E402
@@ -95,12 +96,12 @@ def task(ctx: Any, config: Any) -> None:
                                 network. qa/run needs none
         nvme: true              a Linux guest also runs fio over NVMe/TCP, with native multipath
         prove: true             first corrupt blocks, to test the verifier
-        seed: a random number   determines all faults and commands; it is logged
+        seed: QA_SEED or random determines all faults and commands; it is logged
     """
     config = lusd.merged(ctx, config, "lus_thrash", DEFAULTS)
     role = config["client"]
     (remote,) = ctx.cluster.only(role).remotes
-    seed = random.SystemRandom().getrandbits(32) if config["seed"] is None else int(config["seed"])
+    seed = qa.seed() if config["seed"] is None else int(config["seed"])
     log.info("seed %d", seed)
     # The single-path hosts' disks follow those of the multipath host.
     images = [IMAGE % number for number in range(config["disks"] + config["portals"])]

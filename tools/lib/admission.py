@@ -2,6 +2,8 @@
 
 import dataclasses
 import math
+import os
+import pathlib
 from collections.abc import Mapping, Sequence
 
 from schedule import Stage
@@ -25,6 +27,16 @@ class Rule:
 RULES = {Stage.CHECKS: Rule(load=0.75, assumed=0.5, least=0.3), Stage.GUESTS: Rule(load=1.0, assumed=1.0, least=0.8)}
 # Bounds memory and disk space on a machine with many cores.
 STEPS_MAX = 8
+
+
+def real_cores(quota: pathlib.Path = pathlib.Path("/sys/fs/cgroup/cpu.max")) -> int:
+    """The cores that this process may use. A container sees all of the machine's, even if its CPU quota is lower."""
+    cores = len(os.sched_getaffinity(0))
+    try:
+        allowed, period = map(int, quota.read_text().split())
+    except (OSError, ValueError):
+        return cores
+    return max(1, min(cores, allowed // period))
 
 
 def cores_of(step: Step, measured: Mapping[str, Times]) -> float:

@@ -8,6 +8,8 @@ from collections.abc import Iterable, Sequence
 from ui import Failure
 
 EVERYTHING = ("*",)
+# In the rules, this name stands for all parts of the simulation.
+SIMULATION = "whole simulation"
 DATA_PATH = (
     *("suite nvme", "microbench", "hostile peers", "suite clients"),
     *("suite conformance", "suite durability", "qa memory", "qa one-pool-hangs", "qa two-daemons"),
@@ -160,7 +162,8 @@ def patterns_of(path: str) -> tuple[str, ...]:
         if _matches(path, paths):
             name = path.removeprefix(paths[0].removesuffix("*")).split("/")[0]
             dedicated = (step for code, steps in WRITTEN_FOR if _matches(path, code) for step in steps)
-            return (*(pattern.replace("{}", name) for pattern in covering), *dedicated)
+            patterns = (*(pattern.replace("{}", name) for pattern in covering), *dedicated)
+            return tuple(f"{pattern} *" if pattern == SIMULATION else pattern for pattern in patterns)
     return EVERYTHING
 
 

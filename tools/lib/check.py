@@ -2,8 +2,8 @@
 
 import argparse
 import fcntl
-import os
 import pathlib
+import random
 import signal
 import sys
 
@@ -13,6 +13,7 @@ import changed
 import packages
 import results
 import schedule
+import sources
 import step_times
 import steps
 import tiers
@@ -24,6 +25,8 @@ from ui import Failure
 PROGRAM = "tools/check"
 # The options that choose steps. The first one that is set names the tier of a run.
 SELECTION = ("only", "quick", "changed", "full", "weekly", "soak", "ci", "stage")
+# The tiers that give a failed step a second try.
+REPEATING = ("full", "weekly")
 # What a run says at its start, by its tier.
 USUAL_TIME = {
     "gate": "up to 11 min after the demo",
@@ -47,7 +50,7 @@ Runs the project's checks, and installs the Debian packages that they need. No p
     tools/check --weekly             --full, one job of each suite that it leaves out, and the tests of the test tools
     tools/check --soak               the long runs: every suite, thrashing, overload, churn, fuzzing (many hours)
     tools/check --only clippy        only the steps of --full with this text in their name
-    tools/check --resume             continues the last run: repeats the steps that failed or did not run
+    tools/check --resume             continues the last run: repeats the steps that failed, did not run, or whose files changed
     tools/check --full --resume      continues the last run of --full, even if other runs followed it
     tools/check --full --list        the names of the steps; --plan adds their stages and measured times
     tools/check --save-times         renews tools/lib/step-times.json from the last run of --full
@@ -92,10 +95,9 @@ def _parser():
     parser.add_argument("--only", action="append", metavar="TEXT", help="only steps with TEXT in their name, and the builds they need (repeatable)")
     parser.add_argument("--resume", action="store_true", help="continue the last run, or the last run of the given tier")
     parser.add_argument("--again", action="append", default=[], metavar="TEXT", help="with --resume, also repeat passed steps with TEXT in their name (repeatable)")
-    parser.add_argument("--this-commit", action="store_true", help="with --resume, also repeat the steps that passed on another commit")
     parser.add_argument("--stage", choices=[stage.name.lower() for stage in schedule.Stage], help="only this stage of --full (the default) or --weekly")
     parser.add_argument("--allow-skip", action="append", default=[], metavar="STEP", help="let the step with this name be skipped (repeatable)")
-    parser.add_argument("--cores", type=int, default=len(os.sched_getaffinity(0)), metavar="N", help="admit checks and guests for N cores (default: all)")
+    parser.add_argument("--cores", type=int, default=admission.real_cores(), metavar="N", help="admit checks and guests for only N cores (default: all)")
     parser.add_argument("--save-times", action="store_true", help="store the times of the last run of --full or --weekly, and run nothing")
     parser.add_argument("--plan", action="store_true", help="print how each step of --full or another tier with stages is admitted, and do nothing")
     parser.add_argument("--list", action="store_true", help="print the steps' names and do nothing")
@@ -111,10 +113,10 @@ def validate(options: argparse.Namespace) -> None:
         raise Failure("--stage and --save-times apply only to --full and --weekly")
     if (options.stage or options.save_times or options.plan) and not (options.weekly or is_other_tier):
         options.full = True
-    if (options.again or options.this_commit) and not options.resume:
-        raise Failure("--again and --this-commit need --resume")
-    if options.cores < 1:
-        raise Failure("--cores must be at least 1")
+    if options.again and not options.resume:
+        raise Failure("--again needs --resume")
+    if not 1 <= options.cores <= admission.real_cores():
+        raise Failure(f"--cores must be from 1 to {admission.real_cores()}, the cores of this machine", "on an overloaded machine, steps fail with timeouts")
 
 
 def is_staged(chosen: list[steps.Step]) -> bool:
@@ -148,7 +150,7 @@ def choose(plan, options):
         if not names:
             raise Failure(f"no step has {' or '.join(options.only)} in its name", "see --full --list and --soak --list")
     if gate and any(step.name in names for step in added):
-        gate = plan.gate(ci=True, staged=True)
+        gate = plan.gate(ci=True, staged=True, simulation=not is_full or bool(options.only))
     return schedule.with_needs([*gate, *added], lambda step: step.name in names and options.stage in (None, step.stage.name.lower()))
 
 
@@ -156,17 +158,19 @@ def start_or_resume(plan: tiers.Tiers, options: argparse.Namespace, folder: path
     """The record of the run, which is kept in `folder`, and the steps that are left to do."""
     selection = {name: getattr(options, name) for name in SELECTION}
     tier = next((name for name, value in selection.items() if value not in (None, False)), None)
-    commit = results.commit_of(ROOT)
+    commit, files = results.commit_of(ROOT), sources.Sources.of(ROOT)
     if not options.resume:
         if options.changed is not None:
             # A branch can move before the run is resumed.
             selection["changed"] = changed.merge_base(ROOT, options.changed or changed.default_revision(ROOT))
-        run, chosen = results.Run.new(folder / f"{tier or 'gate'}.json", commit, selection), choose(plan, options)
+        run, chosen = results.Run.new(folder / f"{tier or 'gate'}.json", commit, files, selection), choose(plan, options)
+        if options.weekly or options.soak:
+            run.fresh_seed = random.SystemRandom().getrandbits(sources.SEED_BITS)
         run.unselected = set(run.results)
         return run, chosen
     if options.only:
         raise Failure("--resume runs all remaining steps, so it does not take --only", "to repeat a step that has passed, use --again")
-    run = results.Run.last(folder, tier, commit)
+    run = results.Run.last(folder, tier, commit, files)
     if tier:
         run.selection["stage"] = options.stage
     chosen = choose(plan, argparse.Namespace(**dict.fromkeys(SELECTION) | run.selection))
@@ -177,7 +181,7 @@ def start_or_resume(plan: tiers.Tiers, options: argparse.Namespace, folder: path
     run.unselected = run.results.keys() - known
 
     def is_done(name: str) -> bool:
-        return run.has_passed(name) and (run.results[name].commit == commit or not options.this_commit)
+        return run.has_passed(name) and not run.outdated(name)
 
     # A run may have ended between a cluster's last user and its stop, which looks for crashes.
     last_users = {step.cluster: step.name for step in chosen if step.cluster}
@@ -199,12 +203,11 @@ def _run(options):
     plan = tiers.Tiers(build.require_cargo(), options.jobs, options.keep)
     if options.save_times:
         every = plan.with_clusters([*plan.gate(ci=True, staged=True), *plan.full(), *plan.weekly()])
-        last = results.Run.last(tiers.RUNS, "weekly" if options.weekly else "full", "")
+        last = results.Run.last(tiers.RUNS, "weekly" if options.weekly else "full", "", sources.Sources.of(ROOT))
         count = step_times.save(last, {step.name for step in every if step.stage in admission.RULES})
         ui.progress("times", f"renewed {count} rows of {step_times.TABLE.relative_to(ROOT)}")
         return 0
     run, chosen = start_or_resume(plan, options, tiers.RUNS)
-    run.probe = lambda: results.commit_of(ROOT)
     chosen = arrange(plan, chosen, options.cores)
     if unknown := set(options.allow_skip) - {step.name for step in chosen} - run.results.keys():
         raise Failure(f"--allow-skip: this run has no step '{min(unknown)}'", "give the whole name, as --list prints it")
@@ -250,7 +253,7 @@ def _run(options):
     else:
         packages.ensure(True, *needed)
     try:
-        return steps.run_all(chosen, tiers.WORK / "log", run, {*tiers.ALLOWED_SKIPS, *options.allow_skip})
+        return steps.run_all(chosen, tiers.WORK / "log", run, {*tiers.ALLOWED_SKIPS, *options.allow_skip}, repeat=run.path.stem in REPEATING)
     finally:
         for cluster in plan.clusters:
             cluster.end()

@@ -1,7 +1,7 @@
 """Makes a release from a clean commit: the packages, the tar archive, the Helm chart, the manual and SHA256SUMS.
 
 The version is that of Cargo.toml, and must have the first section of CHANGELOG.md. Every step of
-`tools/check --full` must have passed on this commit, in this checkout. The command prints the release's
+`tools/check --full` must have passed in this checkout, on the same product source and its own files. The command prints the release's
 directory. It does not tag or publish; CONTRIBUTING.md has the whole procedure."""
 
 import argparse

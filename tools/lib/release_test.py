@@ -4,6 +4,7 @@ import pathlib
 from collections.abc import Collection
 
 import results
+import sources
 import tiers
 from build import ROOT
 from ui import Failure
@@ -14,15 +15,15 @@ _LISTED_MAX = 20
 def step_names() -> list[str]:
     """The steps of --full in this checkout. The record cannot name them, because it may be of one stage only."""
     plan = tiers.Tiers("cargo", None, False)
-    return [step.name for step in plan.with_clusters([*plan.gate(ci=True, staged=True), *plan.full()])]
+    return [step.name for step in plan.with_clusters([*plan.gate(ci=True, staged=True, simulation=False), *plan.full()])]
 
 
 def require_passed(root: pathlib.Path, allowed_skips: Collection[str]) -> list[str]:
-    """Fails unless every step has passed on the checkout's commit. Returns a line for each skip and each failed try."""
+    """Fails unless every step has passed on the checkout's product source and its own files. Returns a line for each skip and each failed try."""
     folder = root / tiers.RUNS.relative_to(ROOT)
     if not (folder / "full.json").exists():
         raise Failure("the release test has not run in this checkout", "run tools/check --full")
-    run = results.Run.last(folder, "full", results.commit_of(root))
+    run = results.Run.last(folder, "full", results.commit_of(root), sources.Sources.of(root))
     allowed = {*tiers.ALLOWED_SKIPS, *allowed_skips}
     problems: list[str] = []
     remarks: list[str] = []
@@ -30,8 +31,8 @@ def require_passed(root: pathlib.Path, allowed_skips: Collection[str]) -> list[s
         result = run.results.get(name)
         if result is None:
             problems.append(f"{name}: has not run")
-        elif result.commit != run.commit:
-            problems.append(f"{name}: ran on {result.commit}")
+        elif reason := run.outdated(name):
+            problems.append(f"{name}: {reason}")
         elif result.outcome.failed:
             problems.append(f"{name}: failed")
         elif result.outcome.skipped or not result.outcome.passed:
@@ -40,6 +41,6 @@ def require_passed(root: pathlib.Path, allowed_skips: Collection[str]) -> list[s
         more = [f"and {len(problems) - _LISTED_MAX} more"] if len(problems) > _LISTED_MAX else []
         raise Failure(
             "\n  ".join([f"these steps of the release test have not passed on {run.commit}:", *problems[:_LISTED_MAX], *more]),
-            "run tools/check --full --resume --this-commit; --allow-skip STEP accepts a skip",
+            "run tools/check --full --resume; --allow-skip STEP accepts a skip",
         )
     return [*remarks, *run.retries()]

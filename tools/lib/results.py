@@ -4,9 +4,10 @@ import dataclasses
 import json
 import pathlib
 import subprocess
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Any
 
+from sources import Sources
 from steps import Outcome, Step
 from ui import Failure
 
@@ -22,10 +23,13 @@ class Result:
     commit: str
     # Of all its processes and daemons. None if the step has run no command.
     cpu_seconds: float | None = None
+    # The digests of the product's source and of the step's own files. A pass is valid while both are unchanged.
+    product: str = ""
+    own_files: str = ""
 
 
 def _result(stored: dict[str, Any]) -> Result:
-    return Result(Outcome(**stored["outcome"]), stored["seconds"], stored["commit"], stored.get("cpu_seconds"))
+    return Result(Outcome(**stored["outcome"]), stored["seconds"], stored["commit"], stored.get("cpu_seconds"), stored.get("product", ""), stored.get("own_files", ""))
 
 
 def commit_of(root: pathlib.Path) -> str:
@@ -44,6 +48,7 @@ class Run:
 
     path: pathlib.Path
     commit: str
+    sources: Sources
     # The command line's choice of steps. A resumed run makes the choice again, and so includes new steps.
     selection: dict[str, object]
     results: dict[str, Result] = dataclasses.field(default_factory=dict)
@@ -51,44 +56,56 @@ class Run:
     failures: dict[str, list[Result]] = dataclasses.field(default_factory=dict)
     # Results of stages that this invocation does not run. They are saved, but do not count for its exit status.
     unselected: set[str] = dataclasses.field(default_factory=set)
-    # Returns the checkout's present commit.
-    probe: Callable[[], str] | None = None
+    # Only for the tiers that explore. The others derive their seed from the product's source.
+    fresh_seed: int | None = None
 
     @classmethod
-    def new(cls, path: pathlib.Path, commit: str, selection: dict[str, object]) -> "Run":
-        """Replaces the run at `path`, but keeps its failures on the same commit. A single stage also keeps the other results."""
+    def new(cls, path: pathlib.Path, commit: str, sources: Sources, selection: dict[str, object]) -> "Run":
+        """Replaces the run at `path`, but keeps its failures on the same product. A single stage also keeps the other results."""
         try:
-            last = cls.last(path.parent, path.stem, commit)
+            last = cls.last(path.parent, path.stem, commit, sources)
         except Failure:
-            return cls(path, commit, selection)
-        # Two dirty checkouts need not have the same files.
-        failures = {name: [each for each in tries if each.commit == commit and not commit.endswith(DIRTY)] for name, tries in last.failures.items()}
-        return cls(path, commit, selection, last.results if selection.get("stage") else {}, failures)
+            return cls(path, commit, sources, selection)
+        return cls(path, commit, sources, selection, last.results if selection.get("stage") else {}, last.failures)
 
     @classmethod
-    def last(cls, folder: pathlib.Path, tier: str | None, commit: str) -> "Run":
-        """The last run of `tier`, or of any tier. Its new results belong to `commit`."""
+    def last(cls, folder: pathlib.Path, tier: str | None, commit: str, sources: Sources) -> "Run":
+        """The last run of `tier`, or of any tier, without the failures of other products. Its new results belong to `commit`."""
         path = max(folder.glob(f"{tier or '*'}.json"), key=lambda path: path.stat().st_mtime_ns, default=None)
         if path is None:
             raise Failure(f"this checkout has no run{f' of --{tier}' if tier else ''} to resume", "start one without --resume")
         try:
             stored = json.loads(path.read_text())
             results = {name: _result(result) for name, result in stored["results"].items()}
-            failures = {name: list(map(_result, tries)) for name, tries in stored.get("failures", {}).items()}
-            return cls(path, commit, dict(stored["selection"]), results, failures)
+            failures = {name: [each for each in map(_result, tries) if each.product == sources.product] for name, tries in stored["failures"].items()}
+            return cls(path, commit, sources, dict(stored["selection"]), results, failures, fresh_seed=stored.get("fresh_seed"))
         except (ValueError, KeyError, TypeError, AttributeError) as error:
             raise Failure(f"{path} is damaged: {error}", "start a new run without --resume") from None
+
+    @property
+    def seed(self) -> int:
+        return self.sources.seed if self.fresh_seed is None else self.fresh_seed
 
     def save(self) -> None:
         self.path.parent.mkdir(parents=True, exist_ok=True)
         partial = self.path.with_suffix(".partial")
-        partial.write_text(json.dumps({"selection": self.selection, "results": self.results, "failures": self.failures}, default=dataclasses.asdict, indent=1))
+        stored = {"selection": self.selection, "fresh_seed": self.fresh_seed, "results": self.results, "failures": self.failures}
+        partial.write_text(json.dumps(stored, default=dataclasses.asdict, indent=1))
         partial.replace(self.path)
 
     def has_passed(self, name: str) -> bool:
         """A skipped step has not passed: the machine may be able to run it now."""
         result = self.results.get(name)
         return result is not None and result.outcome.passed > 0 and not (result.outcome.failed or result.outcome.skipped)
+
+    def outdated(self, name: str) -> str | None:
+        """Why the stored result of a step does not hold for the checkout's files, or None if it holds."""
+        result = self.results[name]
+        if result.product != self.sources.product:
+            return f"the product's source has changed since it ran on {result.commit}"
+        if result.own_files != self.sources.own_files(name):
+            return f"its files have changed since it ran on {result.commit}"
+        return None
 
     def has_failed(self, name: str) -> bool:
         return name in self.results and self.results[name].outcome.failed > 0
@@ -104,10 +121,10 @@ class Run:
         return {name: result.outcome for name, result in self.results.items() if name not in self.unselected}
 
     def record(self, name: str, outcome: Outcome, seconds: float, cpu_seconds: float | None = None) -> None:
-        # After an edit or a commit during the run, the builds and the scripts may be of different commits.
-        if self.probe and not self.commit.endswith(DIRTY) and self.probe() != self.commit:
+        if self.sources.refresh() and not self.commit.endswith(DIRTY):
             self.commit += DIRTY
-        self.results[name] = Result(outcome, round(seconds, 1), self.commit, None if cpu_seconds is None else round(cpu_seconds, 1))
+        cpu_seconds = None if cpu_seconds is None else round(cpu_seconds, 1)
+        self.results[name] = Result(outcome, round(seconds, 1), self.commit, cpu_seconds, self.sources.product, self.sources.own_files(name))
         if outcome.failed:
             self.failures.setdefault(name, []).append(self.results[name])
         self.save()

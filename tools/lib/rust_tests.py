@@ -8,13 +8,19 @@ import json
 import pathlib
 import re
 import subprocess
-from collections.abc import Callable, Iterable, Mapping
+import tempfile
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 
 import build
 import steps
 from steps import Context, Outcome
 
 CLUSTER_FEATURE = "cluster-tests"
+# The test programs run without cargo, which would take this seed from .cargo/config.toml.
+PROPERTY_SEED = {"PROPTEST_RNG_SEED": "1"}
+# A program often ends with one long test, during which a second program can use the other cores.
+PROGRAMS_AT_ONCE = 2
 
 
 @dataclasses.dataclass(frozen=True)
@@ -57,20 +63,30 @@ class RustTests:
         self._programs = programs_of(listed.stdout.splitlines())
         return outcome if listed.returncode == 0 else Outcome(failed=1, reason="cargo cannot list the test programs")
 
-    def run(self, context: Context, wanted: Callable[[Program], bool], arguments: Iterable[str], environment: Mapping[str, str], limit: int) -> Outcome:
-        """Runs the wanted programs one after the other and counts their tests."""
-        status = 0
-        for program in filter(wanted, self._programs):
+    def run(self, context: Context, wanted: Callable[[Program], bool], arguments: Sequence[str], environment: Mapping[str, str], limit: int) -> Outcome:
+        """Runs the wanted programs and counts their tests. Programs that share a cluster run one after the other."""
+        programs = list(filter(wanted, self._programs))
+        at_once = 1 if len(programs) < 2 or any(program.needs_cluster for program in programs) else PROGRAMS_AT_ONCE
+
+        def run_program(program: Program, log: pathlib.Path) -> Outcome:
             words = ["env", "--chdir", program.folder, program.path, *arguments]
-            outcome = steps.run_command(context, words, {**PROPERTY_SEED, **self._environment, **environment}, limit)
-            if outcome.timed_out:
-                return outcome
-            status |= outcome.failed
-        outcome = steps.by_test_results(status, context.log)
+            outcome: Outcome = steps.run_command(context, words, {**PROPERTY_SEED, **self._environment, **environment}, limit, log_path=log)
+            return outcome
+
+        outcomes = []
+        with tempfile.TemporaryDirectory(dir=context.log.parent) as folder, ThreadPoolExecutor(at_once) as pool:
+            logs = [context.log if at_once == 1 else pathlib.Path(folder, str(index)) for index in range(len(programs))]
+            for log, outcome in zip(logs, pool.map(run_program, programs, logs), strict=True):
+                if log != context.log:
+                    with context.log.open("ab") as whole:
+                        whole.write(log.read_bytes())
+                if outcome.timed_out:
+                    pool.shutdown(cancel_futures=True)
+                    return outcome
+                outcomes.append(outcome)
+        outcome = steps.by_test_results(any(each.failed for each in outcomes), context.log)
         # A failed step shows the end of its log, which may belong to a program that passed.
         text = context.log.read_text(errors="replace")
         with context.log.open("a") as log:
             log.writelines(re.findall(r"^---- .*?(?=^stack backtrace:|^---- |^failures:)", text, re.MULTILINE | re.DOTALL))
         return outcome
-# The test programs run without cargo, which would take this seed from .cargo/config.toml.
-PROPERTY_SEED = {"PROPTEST_RNG_SEED": "1"}

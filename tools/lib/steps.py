@@ -24,6 +24,8 @@ _TAIL_LINES = 40
 # From SIGTERM to SIGKILL for a step that is over its limit; a check cleans up in it.
 _GRACE_SECONDS = 20
 _SLOWEST = 10
+# The tests read it with `seed` of qa/lib/qa.py.
+SEED_VARIABLE = "QA_SEED"
 # Each step has its own session, and Linux may share the CPU equally among sessions whatever their processes' priority (sched(7), autogroup).
 _LOWEST_PRIORITY = ("sh", "-c", '{ echo 19 >/proc/self/autogroup; } 2>/dev/null; exec nice -n 19 "$@"', "sh")
 # One prints at a time.
@@ -65,8 +67,10 @@ class Step:
 class Context:
     """A running step, for what it calls: where its log is, and a line of progress."""
 
-    def __init__(self, label, log, background=False):
+    def __init__(self, label, log, background=False, environment=None):
         self.background = background
+        # Added to the environment of each command.
+        self.environment = environment or {}
         self.label = label
         self.log = log
         # None until a command has been measured.
@@ -101,8 +105,10 @@ class Context:
                 print(f"{self.label}  {self.elapsed():5.0f} s  {self._note or 'still runs'}", flush=True)
 
 
-def run_all(steps, logs, record=None, allowed_skips=()):
-    """Runs the steps and prints the sum; the exit status. `record` is a results.Run, whose earlier results count too."""
+def run_all(steps, logs, record=None, allowed_skips=(), repeat=False):
+    """Runs the steps and prints the sum; the exit status. `record` is a results.Run, whose earlier results count too.
+
+    With `repeat`, each failed step gets a second try at the end of its stage."""
     logs.mkdir(parents=True, exist_ok=True)
     total = Outcome()
     width = max((len(step.name) for step in steps), default=0)
@@ -114,11 +120,18 @@ def run_all(steps, logs, record=None, allowed_skips=()):
     def log_of(name):
         return logs / f"{name.replace(' ', '-')}.log"
 
-    def run(index):
-        number, step = index + 1, steps[index]
+    numbers = {step.name: number for number, step in enumerate(steps, 1)}
+    environment = {SEED_VARIABLE: str(record.seed)} if record else {}
+    outcomes = dict(earlier)
+
+    def run_each(chosen):
+        outcomes.update(schedule.run(chosen, lambda index: run(chosen[index]), _over.set))
+
+    def run(step):
+        number = numbers[step.name]
         log = log_of(step.name)
         log.write_text("")
-        context = Context(f"[{number:2}/{len(steps)}] {step.name:{width}}", log, step.background)
+        context = Context(f"[{number:2}/{len(steps)}] {step.name:{width}}", log, step.background, environment)
         context.alive(force=not sys.stdout.isatty() and step.name == "build")
         _running.append(context)
         try:
@@ -140,7 +153,16 @@ def run_all(steps, logs, record=None, allowed_skips=()):
                 record.record(step.name, outcome, context.elapsed(), context.cpu_seconds)
         return step.name, outcome
 
-    for name, outcome in (*earlier.items(), *schedule.run(steps, run, _over.set)):
+    for stage in sorted({step.stage for step in steps}):
+        of_stage = [step for step in steps if step.stage == stage]
+        run_each(of_stage)
+        if repeat and (again := to_repeat(of_stage, outcomes)):
+            print(f"\nrepeating these steps alone, with the same seed: {', '.join(step.name for step in again)}", flush=True)
+            not_passed -= {step.name for step in again}
+            if record:
+                record.begin(again)
+            run_each(again)
+    for name, outcome in outcomes.items():
         if outcome.failed:
             failures.append((name, outcome, log_of(name)))
         if outcome.skipped:
@@ -152,6 +174,8 @@ def run_all(steps, logs, record=None, allowed_skips=()):
         print("\nall results of this run, each with the commit that it tested:", *record.table(), sep="\n")
     elif record:
         print(f"\nall steps tested commit {record.commit}")
+    if record:
+        print(f"the seed was {SEED_VARIABLE}={record.seed}")
     if len(stages) > 1:
         starts = [begun, *(end for end, _ in stages.values())]
         for start, (stage, (end, cpu)) in zip(starts, stages.items()):
@@ -168,6 +192,20 @@ def run_all(steps, logs, record=None, allowed_skips=()):
         print(f"{ui.colour('failed', 'red', sys.stdout)}  {name}: {outcome.reason or 'see'} {log}")
     print(f"{total.passed} passed, {total.failed} failed, {total.skipped} skipped", flush=True)
     return 1 if total.failed or any(name not in allowed_skips for name, _ in skips) else 0
+
+
+def to_repeat(steps: list[Step], outcomes: dict[str, Outcome]) -> list[Step]:
+    """The failed steps, those that were skipped for their sake, and the starts and stops of their clusters. Each runs alone."""
+    clusters = {step.cluster for step in steps if step.cluster}
+    # A cluster on which a daemon has crashed is kept as evidence.
+    crashed = {cluster for cluster in clusters if outcomes[cluster.stop_step].failed}
+    kept = {cluster.stop_step for cluster in crashed}
+    names: set[str] = set()
+    for step in steps:
+        if (outcomes[step.name].failed or names & set(step.needs)) and step.cluster not in crashed and step.name not in kept:
+            names.add(step.name)
+    names |= {name for step in steps if step.cluster and step.name in names for name in (step.cluster.start_step, step.cluster.stop_step)}
+    return [dataclasses.replace(step, beside=False, background=False, after=()) for step in steps if step.name in names]
 
 
 def _run(step, context):
@@ -227,10 +265,11 @@ def by_last_line(status, log):
     return Outcome(passed=passed, failed=failed, skipped=skipped)
 
 
-def run_command(context, words, environment, limit, judge=by_status):
-    """Runs a command with its output in the step's log, within a time limit in seconds; what `judge` makes of its end."""
+def run_command(context, words, environment, limit, judge=by_status, log_path=None):
+    """Runs a command with its output in the step's log or `log_path`, within a time limit in seconds; what `judge` makes of its end."""
     words = [str(word) for word in words]
-    with open(context.log, "a") as log:
+    log_path = log_path or context.log
+    with open(log_path, "a") as log:
         log.write(f"$ {' '.join(words)}\n")
         log.flush()
         report = tempfile.NamedTemporaryFile("r", dir=context.log.parent, suffix=".cpu")
@@ -238,7 +277,7 @@ def run_command(context, words, environment, limit, judge=by_status):
         child = subprocess.Popen(
             [*_LOWEST_PRIORITY, *words] if context.background else words,
             cwd=pathlib.Path(__file__).resolve().parents[2],
-            env=environment,
+            env={**environment, **context.environment},
             stdin=subprocess.DEVNULL,
             stdout=log,
             stderr=subprocess.STDOUT,
@@ -259,7 +298,7 @@ def run_command(context, words, environment, limit, judge=by_status):
             _end_group(child)
             if measured := report.read():
                 context.add_cpu(float(measured))
-    return judge(child.returncode, context.log)
+    return judge(child.returncode, log_path)
 
 
 def _end_group(child):

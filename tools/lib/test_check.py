@@ -19,6 +19,7 @@ import check
 import packages
 import results
 import schedule
+import sources
 import steps
 import tiers
 from rust_tests import Program
@@ -53,7 +54,8 @@ class Tiers(unittest.TestCase):
     def test_each_tier_contains_the_smaller_one(self):
         self.assertLess(set(chosen("--quick")), set(chosen()))
         self.assertLess(set(chosen()), set(chosen("--ci")))
-        self.assertLess(set(chosen("--ci")), set(chosen("--full")))
+        # The whole simulation runs the same seeds, and more.
+        self.assertEqual(set(chosen("--ci")) - set(chosen("--full")), {"tests simulation"})
         self.assertLess(set(chosen("--full")), set(chosen("--weekly")))
         self.assertEqual(list(chosen("--ci", "--full")), list(chosen("--full")))
 
@@ -85,6 +87,32 @@ class Tiers(unittest.TestCase):
         self.assertCountEqual(runs("--ci"), [(program.path, None) for program in programs])
         self.assertCountEqual(runs(), [("of ceph", None), ("lus", None), (tiers.DATA_PATH, None), (tiers.SIMULATION, "10")])
 
+    def test_only_exhaustive_simulations_are_left_to_full(self):
+        def runs(test, *words):
+            """How often the tier runs a test of the simulation, by the rules of libtest's filters."""
+            found = []
+
+            def run(_tests, _context, _wanted, arguments, _environment, _limit):
+                filters = " ".join(arguments).replace("--skip ", "--skip=").split()
+                skips = [word.removeprefix("--skip=") for word in filters if word.startswith("--skip=")]
+                names = [word for word in filters if not word.startswith("--")] or [""]
+                found.append(any(name in test for name in names) and not any(skip in test for skip in skips))
+
+            with unittest.mock.patch.object(tiers.RustTests, "run", run):
+                for name, step in chosen(*words).items():
+                    if "simulation" in name:
+                        step.run(None)
+            return sum(found)
+
+        for test, counts in {
+            "crashes::node_that_crashes_on_every_lu_gets_none_suspended": [0, 1, 1],
+            "tests::holds_at_every_portal": [1, 1, 1],
+            "iscsi::tests::one": [1, 1, 1],
+            "nvme::barriers::one": [1, 1, 1],
+            "iscsi::tests::exhaustive::one": [0, 0, 1],
+        }.items():
+            self.assertEqual([runs(test), runs(test, "--ci"), runs(test, "--full")], counts, test)
+
     def test_the_weekly_run_has_a_job_of_every_suite(self):
         run = {name.split()[1] for name in chosen("--weekly") if name.startswith(("suite ", "weekly "))}
         self.assertEqual(run, {path.name for path in tiers.SUITES.glob("[!.]*/")})
@@ -109,6 +137,7 @@ class Tiers(unittest.TestCase):
             self.assertGreaterEqual(full[name].share, 0.5, name)
         for name in ("hostile peers", "timing", "qa daemon", "qa floating-portals", "qa images", "qa memory", "qa no-retry", "qa one-pool-hangs", "qa restart"):
             self.assertFalse(full[name].beside, name)
+        self.assertFalse(full["suite platforms watchdogs"].beside)
 
     def test_every_tier_can_be_scheduled(self):
         for words in ((), ("--quick",), ("--ci",), ("--full",), ("--weekly",), ("--soak",)):
@@ -139,7 +168,7 @@ class Changed(unittest.TestCase):
             "lusd/control/src/owner/quarantine.rs": "qa quarantine",
             "lusd/block/src/gate.rs": "qa paused-host",
             "lusd/tasks/src/registry/port_epochs.rs": "suite stale-write",
-            "lusd/tasks/src/task_set.rs": "whole simulation",
+            "lusd/tasks/src/task_set.rs": "whole simulation iscsi",
             "tools/lus/src/access/tls.rs": "suite nvme tls",
             "doc/hosts/lus-nvme-connect": "suite nvme tls",
             "lusd/tcp/src/round.rs": "hostile peers",
@@ -167,7 +196,7 @@ class Changed(unittest.TestCase):
             for pattern in paths:
                 self.assertTrue(fnmatch.filter(files, pattern), f"no file matches {pattern}")
             for pattern in names:
-                self.assertTrue(fnmatch.filter(self.added, pattern.replace("{}", "*")), f"no step matches {pattern}")
+                self.assertTrue(fnmatch.filter(self.added, pattern.replace("{}", "*").replace(changed.SIMULATION, f"{changed.SIMULATION} *")), f"no step matches {pattern}")
 
     def test_committed_renamed_modified_and_new_files_count(self):
         root = pathlib.Path(self.enterContext(tempfile.TemporaryDirectory()))
@@ -249,21 +278,27 @@ class Resume(unittest.TestCase):
 
     def setUp(self):
         self.folder = pathlib.Path(self.enterContext(tempfile.TemporaryDirectory()))
+        self.files = dict.fromkeys(("lusd/src/main.rs", "qa/checks/cli"), "first")
 
-    def check(self, *words, commit="c1", failing=(), interrupted=None):
+    def check(self, *words, commit="c1", failing=(), failing_once=(), interrupted=None):
         """Returns the steps that ran, the exit status and the printed lines."""
         plan, ran = tiers.Tiers("cargo", None, False), []
+        self.seeds, self.last_tries = set(), {}
 
-        def run_step(step, _context):
+        def run_step(step, context):
             if step.name == interrupted:
                 raise KeyboardInterrupt
+            fails = step.name in failing or (step.name in failing_once and step.name not in ran)
             ran.append(step.name)
-            return Outcome(failed=1) if step.name in failing else Outcome(passed=1)
+            self.seeds.add(context.environment["QA_SEED"])
+            self.last_tries[step.name] = step
+            return Outcome(failed=1) if fails else Outcome(passed=1)
 
         with (
             contextlib.redirect_stderr(io.StringIO()),
             contextlib.redirect_stdout(io.StringIO()) as printed,
             unittest.mock.patch.object(results, "commit_of", lambda _: commit),
+            unittest.mock.patch.object(sources, "files_of", lambda _: self.files),
             unittest.mock.patch.object(steps, "_run", run_step),
             unittest.mock.patch.object(steps, "_over", threading.Event()),
         ):
@@ -274,7 +309,7 @@ class Resume(unittest.TestCase):
             run.begin(left)
             status = None
             with contextlib.suppress(KeyboardInterrupt):
-                status = steps.run_all(left, self.folder / "log", run)
+                status = steps.run_all(left, self.folder / "log", run, repeat=run.path.stem in check.REPEATING)
         return ran, status, printed.getvalue().splitlines()
 
     def test_a_failed_step_is_repeated_with_its_build_and_each_result_names_its_commit(self):
@@ -282,7 +317,7 @@ class Resume(unittest.TestCase):
         self.assertEqual(status, 1)
         ran, status, lines = self.check("--resume", commit="c2")
         self.assertEqual(ran, ["build", "cluster starts", "qa kill", "cluster stops"])
-        self.assertEqual((status, lines[-1]), (0, f"{len(everything)} passed, 0 failed, 0 skipped"))
+        self.assertEqual((status, lines[-1]), (0, f"{len(set(everything))} passed, 0 failed, 0 skipped"))
         commits = {line.split(" s  ")[1]: line.split()[0] for line in lines if line.startswith(("c1 ", "c2 "))}
         self.assertEqual(commits, {name: "c2" if name in ran else "c1" for name in everything})
         self.assertEqual(self.check("--resume")[:2], ([], 0))
@@ -300,26 +335,76 @@ class Resume(unittest.TestCase):
         self.assertEqual(("suite boot" in ran, "qa cli" in ran, status), (True, False, 0))
         self.assertEqual(self.check("--full", "--resume")[:2], (["build release", "build cargo-deny", "qa cli"], 0))
 
-    def test_this_commit_repeats_the_passes_of_other_commits(self):
-        everything, _, _ = self.check("--full", failing=["clippy"])
-        self.check("--resume", commit="c2")
-        self.assertCountEqual(self.check("--resume", "--this-commit", commit="c2")[0], set(everything) - {"clippy"})
+    def test_a_pass_lasts_until_the_product_or_the_files_of_its_step_change(self):
+        everything, _, _ = self.check("--full")
+        self.assertEqual(self.check("--resume", commit="c2")[0], [])
+        self.files["qa/checks/cli"] = "repaired"
+        ran, _, _ = self.check("--resume", commit="c3")
+        self.assertLess({"qa cli", "python"}, set(ran))
+        self.assertFalse({"qa api", "qa kill", "tests", "clippy", "suite nvme", "whole simulation iscsi"} & set(ran))
+        self.files["lusd/src/main.rs"] = "second"
+        self.assertCountEqual(self.check("--resume", commit="c4")[0], everything)
+
+    def test_only_the_product_changes_the_seed_of_full(self):
+        def seed():
+            self.check("--full", "--stage=builds")
+            (used,) = self.seeds
+            return used
+
+        first = seed()
+        self.files["qa/checks/cli"] = "repaired"
+        self.assertEqual(seed(), first)
+        self.files["lusd/src/main.rs"] = "second"
+        self.assertNotEqual(seed(), first)
+
+    def test_weekly_and_soak_draw_a_seed_for_each_run_and_resume_with_it(self):
+        for words in (("--weekly", "--stage=builds"), ("--soak",)):
+            self.check(*words, failing=["build release"])
+            first = self.seeds
+            self.check("--resume")
+            self.assertEqual(self.seeds, first)
+            self.check(*words)
+            self.assertNotEqual(self.seeds, first)
+
+    def test_full_repeats_a_failed_step_once_and_alone_before_the_next_stage(self):
+        ran, status, lines = self.check("--full", failing_once=["qa kill", "qa cli"])
+        end = next(index for index, name in enumerate(ran) if self.last_tries[name].stage == schedule.Stage.GUESTS)
+        self.assertEqual([name for name in ran[end - 4 : end] if name != "qa cli"], ["cluster starts", "qa kill", "cluster stops"])
+        self.assertEqual((status, len(self.seeds), len(ran) - len(set(ran)), self.last_tries["qa cli"].beside), (0, 1, 4, False))
+        self.assertCountEqual([line.split(":")[0] for line in lines if line.startswith("retried")], ["retried  qa cli", "retried  qa kill"])
+        ran, status, _ = self.check("--full", failing=["qa cli"])
+        self.assertEqual((ran.count("qa cli"), status), (2, 1))
+
+    def test_steps_that_a_failure_has_skipped_run_after_its_second_try(self):
+        ran, status, _ = self.check("--full", failing_once=["build", "cluster starts"])
+        self.assertEqual((ran.count("qa kill"), status), (1, 0))
+
+    def test_neither_ci_nor_a_cluster_with_a_crash_gets_a_second_try(self):
+        self.assertEqual(self.check("--ci", failing_once=["qa kill"])[1], 1)
+        ran, status, _ = self.check("--full", failing_once=["qa kill", "cluster stops"])
+        self.assertEqual((len(ran), status), (len(set(ran)), 1))
 
     def test_a_cluster_that_was_not_stopped_is_used_again(self):
         self.check(interrupted="cluster stops")
         self.assertIn("cluster stops", self.check("--resume")[0])
 
-    def test_a_failure_is_remembered_until_a_new_run_on_another_commit(self):
+    def test_a_failure_is_remembered_until_the_product_changes(self):
         self.check("--quick", failing=["tests"])
-        for word, commit, is_listed in (("--resume", "c1", True), ("--quick", "c1", True), ("--quick", "c2", False)):
-            self.assertEqual(any(line.startswith("retried  tests: ") for line in self.check(word, commit=commit)[2]), is_listed)
+        for word, source, is_listed in (("--resume", "first", True), ("--quick", "first", True), ("--quick", "second", False)):
+            self.files["lusd/src/main.rs"] = source
+            self.assertEqual(any(line.startswith("retried  tests: ") for line in self.check(word, commit="c2")[2]), is_listed)
         self.assertTrue((self.folder / "log" / "tests.failed.log").exists())
 
-    def test_results_after_a_change_of_the_checkout_belong_to_no_commit(self):
-        run = results.Run(self.folder / "full.json", "c1", {}, probe=iter(["c1", "c2", "c1"]).__next__)
-        for name in "abc":
+    def test_results_after_a_change_of_their_files_are_valid_for_no_version(self):
+        run = results.Run(self.folder / "full.json", "c1", sources.Sources(build.ROOT, lambda: self.files), {})
+        for name, version in (("python", "first"), ("qa cli", "edited"), ("qa api", "first"), ("layout", "first")):
+            self.files["qa/checks/cli"] = version
             run.record(name, Outcome(passed=1), 1)
-        self.assertEqual([result.commit for result in run.results.values()], ["c1", "c1-dirty", "c1-dirty"])
+        self.assertEqual([result.commit for result in run.results.values()], ["c1", *["c1-dirty"] * 3])
+        for version, valid in (("first", ["python", "qa api"]), ("edited", ["qa api"])):
+            self.files["qa/checks/cli"] = version
+            last = results.Run.last(self.folder, "full", "c2", sources.Sources(build.ROOT, lambda: self.files))
+            self.assertEqual([name for name in last.results if not last.outdated(name)], valid)
 
     def test_steps_that_a_failed_build_skipped_are_repeated(self):
         self.check(failing=["build"])
@@ -345,6 +430,60 @@ class Resume(unittest.TestCase):
         (self.folder / "full.json").write_text('{"selection"')
         with self.assertRaisesRegex(Failure, "damaged"):
             self.check("--resume")
+
+
+class OwnFiles(unittest.TestCase):
+    def test_the_product_has_no_tests_and_no_pages(self):
+        for path in ("Cargo.lock", "lusd/src/main.rs", "lusd/ceph/sys/src/watchers.cc", "lus-map/proto/lus_map.proto", "tools/mgr/lus/module.py"):
+            self.assertTrue(sources.is_product(path), path)
+        for path in ("lusd/tests/options.rs", "lus-map/src/access/tests.rs", "lusd/rbd/README.md", "qa/load/src/main.rs"):
+            self.assertFalse(sources.is_product(path), path)
+
+    def test_a_step_owns_what_it_runs_reads_and_imports(self):
+        for path, owner, other in (
+            ("qa/checks/kill", "qa kill", "qa cli"),
+            ("qa/lib/platforms/watchdogs.py", "suite platforms watchdogs", "suite nvme"),
+            ("qa/lib/admin_model/access_actions.py", "suite admin-model", "qa packages"),
+            ("qa/lib/admin_model/initiator.py", "qa native-reads", "tests"),
+            ("qa/lib/thrash.py", "suite thrash", "qa cli"),
+            ("qa/lib/vm/image.py", "suite kernel", "clippy"),
+            ("qa/suites/lus/nvme/workload/tls.yaml", "suite nvme tls", "suite smoke"),
+            ("qa/tasks/lusd.py", "harness", "qa kill"),
+            ("doc/options.md", "tests", "suite thrash"),
+            ("tools/debian/control", "qa packages", "qa cli"),
+            ("lusd/tests/simulation/crashes.rs", "whole simulation nvme", "qa cli"),
+            ("lus-map/src/access/tests.rs", "tests", "qa cli"),
+            ("tools/lib/cluster.py", "qa cli", "whole simulation nvme"),
+            ("tools/lib/tiers.py", "tools", "qa cli"),
+        ):
+            self.assertEqual([sources.owns(build.ROOT, step, path) for step in (owner, other)], [True, False], path)
+
+    def test_a_command_gets_the_seed_and_tests_use_it(self):
+        folder = pathlib.Path(self.enterContext(tempfile.TemporaryDirectory()))
+        context = steps.Context("step", folder / "log", environment={steps.SEED_VARIABLE: "4711"})
+        words = [*tiers.PYTHON, "-c", "import qa; assert qa.seed() == 4711"]
+        self.assertTrue(steps.run_command(context, words, {"PYTHONPATH": str(tiers.QA / "lib")}, 600).passed)
+        drawing = subprocess.run(["git", "grep", "-lE", r"SystemRandom|\brandom\.(getrandbits|randrange)\(", "qa"], cwd=build.ROOT, capture_output=True)
+        self.assertEqual(drawing.stdout.split(), [b"qa/lib/qa.py"], "take the seed from qa.seed()")
+
+
+class RustPrograms(unittest.TestCase):
+    def run_programs(self, *scripts):
+        folder = pathlib.Path(self.enterContext(tempfile.TemporaryDirectory()))
+        os.mkfifo(folder / "meeting")
+        tests = tiers.RustTests("cargo", os.environ)
+        for index, script in enumerate(scripts):
+            (folder / str(index)).write_text(f"#!/bin/sh\n{script}\n")
+            (folder / str(index)).chmod(0o755)
+            tests._programs.append(Program("name", str(folder / str(index)), str(folder), False))
+        return tests.run(steps.Context("step", folder / "log"), lambda _: True, [], {}, 120)
+
+    def test_two_run_at_once_and_their_output_does_not_mix(self):
+        start, end = "printf 'test result: ok. 2 passed;'", "echo ' 0 failed; 0 ignored'"
+        self.assertEqual(self.run_programs(f"{start}; echo >meeting; {end}", f"{start}; read _ <meeting; {end}", f"{start}; {end}"), Outcome(passed=6))
+
+    def test_a_program_that_dies_fails_the_step(self):
+        self.assertEqual(self.run_programs("exit 1", "echo 'test result: ok. 2 passed; 0 failed; 0 ignored'").failed, 1)
 
 
 class Download(unittest.TestCase):

@@ -10,6 +10,7 @@ import unittest
 import release
 import release_test
 import results
+import sources
 from commands import output_of
 from steps import Outcome
 from ui import Failure
@@ -42,9 +43,9 @@ class ReleaseTest(unittest.TestCase):
             (self.root / name).chmod(0o755)
         self.git("add", ".")
         self.git("commit", "--allow-empty", "-m", "Change")
-        commit = results.commit_of(self.root)
-        passed = dict.fromkeys(STEPS, results.Result(Outcome(passed=1), 1, commit))
-        self.tested = results.Run(self.root / "target/check/runs/full.json", commit, {}, passed)
+        commit, files = results.commit_of(self.root), sources.Sources.of(self.root)
+        passed = {name: results.Result(Outcome(passed=1), 1, commit, None, files.product, files.own_files(name)) for name in STEPS}
+        self.tested = results.Run(self.root / "target/check/runs/full.json", commit, files, {}, passed)
         self.tested.save()
 
     def set_version(self, version, sections):
@@ -96,17 +97,24 @@ class ReleaseTest(unittest.TestCase):
         self.git("tag", "v1.2.0", "HEAD~")
         self.assert_refused("names another commit")
 
-    def test_every_step_must_have_passed_on_the_commit(self):
+    def test_every_step_must_have_passed(self):
         for outcome, reason in ((Outcome(passed=3, failed=1), "failed"), (Outcome(skipped=1), "skipped"), (Outcome(passed=3, skipped=1), "skipped")):
             self.tested.record("suite boot", outcome, 1)
             self.assert_refused(f"suite boot: {reason}")
         del self.tested.results["suite boot"]
         self.tested.save()
         self.assert_refused("suite boot: has not run")
-        self.git("commit", "--allow-empty", "-m", "Later")
-        self.assert_refused(f"build: ran on {self.tested.commit}")
         self.tested.path.unlink()
         self.assert_refused("has not run in this checkout")
+
+    def test_a_pass_counts_while_the_product_and_its_own_files_are_unchanged(self):
+        for name, reason in (("CHANGELOG.md", "tools: its files have changed"), ("Cargo.toml", "build: the product's source has changed")):
+            with (self.root / name).open("a") as file:
+                file.write("\n")
+            self.git("commit", "--all", "-m", "Later")
+            self.assert_refused(reason)
+        self.git("revert", "--no-edit", "HEAD", "HEAD~")
+        release.make(self.root, self.output, False)
 
     def test_second_tries_and_allowed_skips_are_listed(self):
         self.tested.record("qa cli", Outcome(failed=1, reason="it hung"), 1)

@@ -19,6 +19,7 @@ import check
 import release_test
 import results
 import schedule
+import sources
 import step_times
 import steps
 import tiers
@@ -32,7 +33,8 @@ BURN = f"{sys.executable} -ISc 'import time\nwhile time.process_time() < 0.4: pa
 
 def planned(*words, measured=None):
     plan, options = tiers.Tiers("cargo", None, False), check._parser().parse_args(["--cores=2", *words])
-    check.validate(options)
+    with unittest.mock.patch.object(admission, "real_cores", lambda: 2):
+        check.validate(options)
     with unittest.mock.patch.object(step_times, "load", lambda: measured or {}):
         return check.arrange(plan, check.choose(plan, options), options.cores)
 
@@ -128,6 +130,12 @@ class Admission(InFolder):
             running, _ = next(moments(admission.arrange(plan, measured, cores), random.Random(0)))
             self.assertEqual(len(running), count, (stage, cpu_seconds, cores))
 
+    def test_a_cpu_quota_lowers_the_number_of_cores(self):
+        for quota, cores in (("max 100000", 8), ("250000 100000", 2), ("50000 100000", 1), ("1600000 100000", 8)):
+            (self.folder / "cpu.max").write_text(quota)
+            with unittest.mock.patch.object(os, "sched_getaffinity", lambda _: range(8)):
+                self.assertEqual(admission.real_cores(self.folder / "cpu.max"), cores)
+
     def test_long_steps_start_first(self):
         plan = admission.arrange([Step(name, None, beside=True) for name in ("short", "long")], {"short": Times(9, 1, "c"), "long": Times(99, 1, "c")}, 2)
         self.assertEqual([step.name for step in plan], ["long", "short"])
@@ -144,12 +152,13 @@ class Admission(InFolder):
             self.assertEqual({(step.stage, step.share, step.background) for step in planned(*words)}, {(Stage.CHECKS, schedule.DEFAULT_SHARE, False)})
 
     def test_contradicting_options_are_refused(self):
-        for words in (("--soak", "--stage=guests"), ("--only=x", "--save-times"), ("--this-commit",), ("--cores=0",)):
+        for words in (("--soak", "--stage=guests"), ("--only=x", "--save-times"), ("--again=x",), ("--cores=0",), ("--cores=3",)):
             with self.assertRaises(Failure):
                 planned(*words)
 
     def test_the_table_takes_only_measurements_of_steps_that_passed(self):
-        table, run = self.folder / "table.json", results.Run(self.folder / "full.json", "c", {})
+        files = sources.Sources(self.folder, dict)
+        table, run = self.folder / "table.json", results.Run(self.folder / "full.json", "c", files, {})
         shutil.copy(step_times.TABLE, table)
         for name in ("fails later", "removed"):
             run.record(name, Outcome(passed=1), 10, 5)
@@ -158,7 +167,7 @@ class Admission(InFolder):
         run.record("unmeasured", Outcome(passed=1), 1)
         with contextlib.redirect_stdout(io.StringIO()):
             steps.run_all([Step("burns", lambda context: steps.run_command(context, ["sh", "-c", BURN], os.environ, 120))], self.folder, run)
-        self.assertEqual(step_times.save(results.Run.last(self.folder, "full", ""), run.results.keys() - {"removed"}, table), 1)
+        self.assertEqual(step_times.save(results.Run.last(self.folder, "full", "", files), run.results.keys() - {"removed"}, table), 1)
         rows = step_times.load(table)
         self.assertGreater(rows.pop("burns").cpu_seconds, 0.35)
         self.assertEqual(rows, {"fails later": Times(10, 5, "c")})

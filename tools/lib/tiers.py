@@ -69,7 +69,8 @@ FULL_JOBS = {
     "thrash": Job("thrash", "short", guest="6.12"),
     "platforms": Job("workload/os-brick", guest="platforms"),
     "platforms libvirt": Job("workload/libvirt", guest="platforms"),
-    "platforms watchdogs": Job("workload/watchdogs", guest="platforms"),
+    # sbd must start within its default timeout of 5 s, and udev must keep up with ten paths.
+    "platforms watchdogs": Job("workload/watchdogs", guest="platforms", beside=False),
     "multipath": Job("fault/restart", "short", guest=DEBIAN),
     "upgrade": Job(f"from/{LAST_RELEASE}", "short", guest="6.12"),
     "nvme copy": Job("workload/copy", guest="trixie"),
@@ -98,6 +99,17 @@ SOAK_FRAGMENTS = {"admin-model": "long", "thrash": "long", "calm": "overload", "
 DATA_PATH, SIMULATION, HOSTILE = "data_path", "simulation", "hostile"
 # The default tier runs the first of the seeds that --ci runs.
 FEW_SEEDS = {"LUS_SIM_SEEDS": "10"}
+# It also leaves these tests to --ci, because they simulate many minutes.
+LONG_SIMULATIONS = ("crashes::node_that_crashes_on_every_lu", "crashes::suspended_lu_is_retried")
+# The modules with the tests of every step and every rule. They take minutes, so --ci leaves them to --full.
+EXHAUSTIVE = "exhaustive::"
+# The filters that divide the simulations of --full into steps, so that an interruption loses only one part.
+SIMULATION_PARTS = {
+    "control plane": ("--skip", "iscsi::", "--skip", "nvme::", "--skip", EXHAUSTIVE),
+    "iscsi": ("iscsi::", "--skip", EXHAUSTIVE),
+    "nvme": ("nvme::", "--skip", EXHAUSTIVE),
+    "exhaustive": (EXHAUSTIVE,),
+}
 # The first steps that install tools which are not Debian packages.
 FETCHING_STEPS = ("qa suites expand", "python", "deny")
 # The tiers whose checks share one cluster with the dev build.
@@ -184,10 +196,10 @@ class Tiers:
             chosen = cluster.around(chosen)
         return list(chosen)
 
-    def gate(self, ci: bool = False, staged: bool = False) -> list[Step]:
+    def gate(self, ci: bool = False, staged: bool = False, simulation: bool = True) -> list[Step]:
         """No step of this tier asserts on wall-clock time, so all of them can overlap. `ci` adds the lints and the slower tests.
 
-        `staged` fits the steps into the stages of the release test."""
+        `staged` fits the steps into the stages of the release test, which needs no `simulation` because it runs the same seeds and more."""
         cluster, cargo = self._dev_cluster, self._cargo
         static = {
             "tools": self._command(*PYTHON, "-m", "unittest", "discover", "-s", ROOT / "tools" / "lib"),
@@ -217,9 +229,10 @@ class Tiers:
             "tests": self._rust(lambda program: not program.needs_cluster and program.name not in (DATA_PATH, SIMULATION, HOSTILE), "--test-threads=4"),
             # The tests of the data path mostly wait for their virtual clocks.
             "tests data path": self._rust(lambda program: program.name == DATA_PATH, "--test-threads=6"),
-            # The exhaustive tests, of every step and every rule, take minutes and are part of --full.
-            "tests simulation": self._rust(lambda program: program.name == SIMULATION, "--skip", "every_", env=None if ci else FEW_SEEDS),
         }
+        if simulation:
+            skips = [f"--skip={name}" for name in (EXHAUSTIVE, *(() if ci else LONG_SIMULATIONS))]
+            tests["tests simulation"] = self._rust(lambda program: program.name == SIMULATION, *skips, env=None if ci else FEW_SEEDS)
 
         def cluster_tests(name: str, of_lus: bool) -> Step:
             def is_wanted(program: Program) -> bool:
@@ -249,7 +262,11 @@ class Tiers:
         """The steps that --full adds to --ci. `on_change` adds the steps of --weekly and --soak that --changed and --only can select."""
         checks = self._release_checks("full", "changed") if on_change else self._release_checks("full")
         jobs = [self._job(f"suite {name}", name.split()[0], job) for name, job in FULL_JOBS.items()]
-        simulation = self._rust(lambda program: program.name == SIMULATION, env={"LUS_SIM_SEEDS": "200", "LUS_SIM_ISCSI_SEEDS": "2000"}, limit=LIMIT_BACKGROUND)
+        seeds = {"LUS_SIM_SEEDS": "200", "LUS_SIM_ISCSI_SEEDS": "2000"}
+        simulations = {
+            f"whole simulation {part}": self._rust(lambda program: program.name == SIMULATION, *filters, env=seeds, limit=LIMIT_BACKGROUND)
+            for part, filters in SIMULATION_PARTS.items()
+        }
         micro = self._command(QA / "bench" / "micro", limit=LIMIT_BACKGROUND, judge=_with_last_line)
         # The instrumented build takes far longer than the run. A target fails if one input takes too long, so the step runs alone.
         fuzz = Step("fuzz", self._command(QA / "fuzz" / "run", "--seconds", "5", limit=LIMIT_BACKGROUND))
@@ -267,7 +284,7 @@ class Tiers:
             *self._builds(),
             Step("microbench", micro, beside=True, needs=(BUILD_MICRO,), background=True),
             # The lints get the spare CPU time first, because a check waits for them.
-            Step("whole simulation", simulation, beside=True, needs=(BUILD,), after=("deny",), background=True),
+            *(dataclasses.replace(step, background=True) for step in _in_order(simulations, after=("deny",), needs=(BUILD,))),
             Step("attach cycles", attach_cycles, needs=(BUILD,), beside=True, cores_min=CORES_BUSY),
             *jobs,
             *(self._suite(f"suite {name}", name) for name in FULL_SUITES),
@@ -298,7 +315,7 @@ class Tiers:
             "demo on a bare Debian": (QA / "fresh", "tools/vstart demo"),
             **{f"client {name}": (QA / "clients" / "prove", name) for name in ("qemu", "fio-verify", "durability", "multipath", "stale")},
         }
-        # Its last line has the random seed.
+        # Its last line has the seed.
         simulations = self._command(QA / "simulate", "--all", "--seeds", "10000", env=self._release, limit=LIMIT_SOAK, judge=_with_last_line)
         suites = sorted(path.name for path in SUITES.iterdir() if path.is_dir() and not path.name.startswith("."))
         return [

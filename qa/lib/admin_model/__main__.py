@@ -5,7 +5,6 @@ import itertools
 import json
 import math
 import os
-import random
 import sys
 import time
 from collections.abc import Callable
@@ -69,7 +68,7 @@ def _factor(text: str) -> tuple[str, float]:
 
 def _arguments(words: list[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="admin-model", description="A seeded random test of administration.")
-    parser.add_argument("--seed", type=int, default=random.SystemRandom().getrandbits(30), help="seed of the first episode (default: random)")
+    parser.add_argument("--seed", type=int, default=qa.seed(), help="seed of the first episode (default: QA_SEED, or random)")
     parser.add_argument("--seconds", type=float, default=0, help="run episodes with the following seeds for this long (default: one episode)")
     parser.add_argument("--steps", type=int, default=30, help="steps in an episode (default: 30)")
     parser.add_argument("--replay", type=_steps, metavar="NUMBER:ACTION,...", help="run these steps of the seed, as a failure prints them")

@@ -1,5 +1,5 @@
 meta:
-- desc: four minutes of random administration, with fresh seeds
+- desc: four minutes of random administration
 tasks:
 - lus_admin_model:
     pools: [rbd, ssd]
