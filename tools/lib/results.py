@@ -29,7 +29,7 @@ class Result:
 
 
 def _result(stored: dict[str, Any]) -> Result:
-    return Result(Outcome(**stored["outcome"]), stored["seconds"], stored["commit"], stored.get("cpu_seconds"), stored.get("product", ""), stored.get("own_files", ""))
+    return Result(**stored | {"outcome": Outcome(**stored["outcome"])})
 
 
 def commit_of(root: pathlib.Path) -> str:

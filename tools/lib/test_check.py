@@ -196,7 +196,8 @@ class Changed(unittest.TestCase):
             for pattern in paths:
                 self.assertTrue(fnmatch.filter(files, pattern), f"no file matches {pattern}")
             for pattern in names:
-                self.assertTrue(fnmatch.filter(self.added, pattern.replace("{}", "*").replace(changed.SIMULATION, f"{changed.SIMULATION} *")), f"no step matches {pattern}")
+                pattern = pattern.replace("{}", "*").replace(changed.SIMULATION, f"{changed.SIMULATION} *")
+                self.assertTrue(fnmatch.filter(self.added, pattern), f"no step matches {pattern}")
 
     def test_committed_renamed_modified_and_new_files_count(self):
         root = pathlib.Path(self.enterContext(tempfile.TemporaryDirectory()))

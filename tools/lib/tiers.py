@@ -230,9 +230,10 @@ class Tiers:
             # The tests of the data path mostly wait for their virtual clocks.
             "tests data path": self._rust(lambda program: program.name == DATA_PATH, "--test-threads=6"),
         }
-        if simulation:
-            skips = [f"--skip={name}" for name in (EXHAUSTIVE, *(() if ci else LONG_SIMULATIONS))]
-            tests["tests simulation"] = self._rust(lambda program: program.name == SIMULATION, *skips, env=None if ci else FEW_SEEDS)
+        skips = [f"--skip={name}" for name in (EXHAUSTIVE, *(() if ci else LONG_SIMULATIONS))]
+        simulate = self._rust(lambda program: program.name == SIMULATION, *skips, env=None if ci else FEW_SEEDS)
+        # It uses the CPU time that the tests of the data path leave.
+        simulations = [Step("tests simulation", simulate, beside=True, after=("tests",), needs=(BUILD,))] if simulation else []
 
         def cluster_tests(name: str, of_lus: bool) -> Step:
             def is_wanted(program: Program) -> bool:
@@ -253,7 +254,7 @@ class Tiers:
             cluster_tests("cluster tests", of_lus=False),
             *checks("default"),
             *([cluster_tests("cluster tests of lus", of_lus=True), *checks("ci")] if ci else []),
-            *(dataclasses.replace(step, cores_min=CORES_BUSY) for step in _in_order(tests, needs=(BUILD,))),
+            *(dataclasses.replace(step, cores_min=CORES_BUSY) for step in (*_in_order(tests, needs=(BUILD,)), *simulations)),
             *(dataclasses.replace(step, background=staged) for step in _in_order(lints if ci else {}, after=(BUILD,))),
             *([Step(HARNESS, harness, beside=True, needs=(BUILD,))] if ci else []),
         ]
