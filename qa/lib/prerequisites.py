@@ -7,6 +7,7 @@ import sys
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 sys.path.insert(0, str(ROOT / "tools" / "lib"))
+import cross  # noqa: E402
 import packages  # noqa: E402
 import ui  # noqa: E402
 
@@ -30,6 +31,7 @@ EXTRA: dict[str, tuple[Group, ...]] = {
     "admin-model": (_REST_API,),
     "ansible": (*_SYSTEM, _named("ansible-core", "openssh-client")),
     "api": (packages.DASHBOARD, packages.VENV, _REST_API),
+    "arm64": (*_SYSTEM, packages.BUILD, cross.PACKAGES),
     "cephadm": (*_SYSTEM, packages.BUILD),
     "container-build": (_named("mmdebstrap"), {"podman": "podman", "crun": "crun"}),
     "daemon": (_named("prometheus"),),

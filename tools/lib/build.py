@@ -106,11 +106,11 @@ def meanwhile(profile):
         cargo.wait()
 
 
-def build(profile):
-    """Builds the binaries, or finds that nothing changed; cargo shows its own progress."""
+def build(profile, *options, env=None):
+    """Builds the binaries, or finds that nothing changed; cargo shows its own progress. A cross build has `options` and `env`."""
     cargo = require_cargo()
     progress("build", f"cargo build, profile {profile}" + ("" if built(profile) else " (the first time takes minutes)"))
-    words = [cargo, "build", *arguments(profile)]
-    done = subprocess.run(words, cwd=ROOT, env=environment(), stdin=subprocess.DEVNULL, stdout=2)
+    words = [cargo, "build", *arguments(profile), *options]
+    done = subprocess.run(words, cwd=ROOT, env=env or environment(), stdin=subprocess.DEVNULL, stdout=2)
     if done.returncode != 0:
         raise Failure("the build failed, see above", "for the bare cluster without daemons: tools/vstart up --lusds 0")

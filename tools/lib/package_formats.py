@@ -9,6 +9,7 @@ import shutil
 import tarfile
 import time
 
+import cross
 import package_tree
 from commands import output_of
 from package_tree import TOOLS
@@ -19,9 +20,16 @@ class Release:
     """The input of every format."""
 
     tree: pathlib.Path
+    # Debian's name of it.
+    architecture: str
     version: str
     # The commit's time, in seconds since the Unix epoch.
     time: int
+
+    @property
+    def machine(self) -> str:
+        """The name of the architecture for Linux and RPM."""
+        return cross.ARCHITECTURES.get(self.architecture, self.architecture)
 
 
 def deb(release: Release, work: pathlib.Path) -> list[pathlib.Path]:
@@ -34,8 +42,13 @@ def deb(release: Release, work: pathlib.Path) -> list[pathlib.Path]:
     version = f"{release.version}+deb{platform.freedesktop_os_release().get('VERSION_ID', '')}"
     entry = f"lus ({version}) unstable; urgency=medium\n\n  * See CHANGELOG.md.\n\n -- {_maintainer()}  {email.utils.formatdate(release.time)}\n"
     (source / "debian/changelog").write_text(entry)
+    variables = {}
+    if cross.is_needed(release.architecture):
+        with (source / "debian/shlibs.local").open("a") as libraries:
+            libraries.write((TOOLS / "debian/shlibs.cross").read_text())
+        variables["LUS_LIBRARIES"] = ":".join(str(cross.SYSROOT / folder / cross.GNU_TYPE) for folder in ("lib", "usr/lib"))
     # -d: the build needs no build-essential.
-    output_of("dpkg-buildpackage", "-b", "-d", "-us", "-uc", cwd=source)
+    output_of("dpkg-buildpackage", f"--host-arch={release.architecture}", "-b", "-d", "-us", "-uc", cwd=source, variables=variables)
     return sorted(work.glob("*.deb"))
 
 
@@ -48,13 +61,13 @@ def rpm(release: Release, work: pathlib.Path) -> list[pathlib.Path]:
         "lus_packager": _maintainer(),
         "lus_date": time.strftime("%a %b %d %Y", time.gmtime(release.time)),
     }
-    output_of("rpmbuild", "-bb", *(f"--define={name} {value}" for name, value in macros.items()), TOOLS / "rpm/lus.spec")
+    output_of("rpmbuild", "-bb", f"--target={release.machine}-linux", *(f"--define={name} {value}" for name, value in macros.items()), TOOLS / "rpm/lus.spec")
     return sorted(work.glob("RPMS/*/*.rpm"))
 
 
 def tar(release: Release, work: pathlib.Path) -> list[pathlib.Path]:
     """The files below usr of a gateway, an admin node and a manager, for unpacking in /."""
-    tree, archive = _stripped(release, work), work / f"lus-{release.version}-linux-{platform.machine()}.tar.gz"
+    tree, archive = _stripped(release, work), work / f"lus-{release.version}-linux-{release.machine}.tar.gz"
 
     def as_root(member: tarfile.TarInfo) -> tarfile.TarInfo:
         member.uid, member.gid, member.uname, member.gname, member.mtime = 0, 0, "root", "root", release.time
@@ -72,7 +85,7 @@ def tar(release: Release, work: pathlib.Path) -> list[pathlib.Path]:
 
 def _stripped(release: Release, work: pathlib.Path) -> pathlib.Path:
     shutil.copytree(release.tree, work / "tree")
-    package_tree.strip_debug_info(work / "tree")
+    package_tree.strip_debug_info(work / "tree", release.architecture)
     return work / "tree"
 
 

@@ -1,10 +1,13 @@
 """Lays out the files of all packages as they are installed. Every package format is made from this tree."""
 
+import dataclasses
 import pathlib
 import shutil
 
 import build
+import cross
 import modules
+import third_party
 from commands import output_of
 
 TOOLS = build.ROOT / "tools"
@@ -39,12 +42,24 @@ FILES = {
 }
 
 
-def stage(root: pathlib.Path, bin_dir: pathlib.Path) -> None:
+@dataclasses.dataclass(frozen=True)
+class Programs:
+    """The result of a build."""
+
+    # Debian's name of it.
+    architecture: str
+    bin_dir: pathlib.Path
+    # The same programs in a form that this machine can run.
+    runnable: pathlib.Path
+
+
+def stage(root: pathlib.Path, programs: Programs) -> None:
     """Fills `root`. tools/debian/*.install and tools/rpm/lus.spec divide the files among the packages."""
-    for path, source in {**FILES, **{path: bin_dir / name for name, path in BINARIES.items()}}.items():
+    for path, source in {**FILES, **{path: programs.bin_dir / name for name, path in BINARIES.items()}}.items():
         shutil.copyfile(source, _with_parents(root / path))
         (root / path).chmod(0o755 if path.startswith(("usr/bin/", "usr/libexec/")) else 0o644)
-    lus, lusd, man = bin_dir / "lus", bin_dir / "lusd", root / "usr/share/man/man8"
+    (root / "usr/share/licenses/lus" / third_party.NOTICES).write_text(third_party.notices(third_party.linked(build.ROOT)))
+    lus, lusd, man = programs.runnable / "lus", programs.runnable / "lusd", root / "usr/share/man/man8"
     for shell, path in COMPLETIONS.items():
         _with_parents(root / path).write_text(output_of(lus, "completion", shell) + "\n")
     man.mkdir(parents=True)
@@ -54,9 +69,9 @@ def stage(root: pathlib.Path, bin_dir: pathlib.Path) -> None:
     _copy_files(TOOLS / "monitoring", root / "usr/share/lus/monitoring")
 
 
-def strip_debug_info(root: pathlib.Path) -> None:
+def strip_debug_info(root: pathlib.Path, architecture: str) -> None:
     """Keeps the symbol tables, so that crash reports name functions. Only the Debian packages have separate debug files."""
-    output_of("strip", "--strip-debug", *(root / path for path in BINARIES.values()))
+    output_of(f"{cross.GNU_TYPE}-strip" if cross.is_needed(architecture) else "strip", "--strip-debug", *(root / path for path in BINARIES.values()))
 
 
 def _with_parents(file: pathlib.Path) -> pathlib.Path:

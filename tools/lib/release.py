@@ -1,4 +1,4 @@
-"""Makes a release from a clean commit: the packages, the tar archive, the Helm chart, the manual and SHA256SUMS.
+"""Makes a release from a clean commit: the packages, the tar archive, the Helm chart, the manual, the SBOM and SHA256SUMS.
 
 The version is that of Cargo.toml, and must have the first section of CHANGELOG.md. Every step of
 `tools/check --full` must have passed in this checkout, on the same product source and its own files. The command prints the release's
@@ -12,11 +12,13 @@ import subprocess
 import sys
 import tarfile
 import tempfile
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 
 import build
+import cross
 import package
 import release_test
+import third_party
 from commands import output_of
 from ui import Failure, progress, report
 
@@ -28,12 +30,13 @@ def main() -> int:
     """Returns the exit code."""
     parser = argparse.ArgumentParser(prog="tools/release", description=__doc__)
     parser.add_argument("--output", type=pathlib.Path, metavar="DIR", help="default: target/dist/VERSION")
-    parser.add_argument("--install", action="store_true", help="install missing Debian packages")
+    parser.add_argument("--arch", choices=cross.ARCHITECTURES, action="append", help="make packages only for this architecture (repeatable; default: all)")
+    parser.add_argument("--install", action="store_true", help="install missing Debian packages, and Rust's library for arm64")
     parser.add_argument("--allow-skip", action="append", default=[], metavar="STEP", help="accept that this step was skipped (repeatable)")
     options = parser.parse_args()
     try:
         output = options.output or build.target_dir() / "dist" / package.cargo_version(build.ROOT)
-        make(build.ROOT, output.resolve(), options.install, options.allow_skip)
+        make(build.ROOT, output.resolve(), options.install, options.allow_skip, options.arch or ())
     except (Failure, OSError) as error:
         report(error if isinstance(error, Failure) else Failure(str(error)), parser.prog)
         return 1
@@ -41,7 +44,7 @@ def main() -> int:
     return 0
 
 
-def make(root: pathlib.Path, output: pathlib.Path, install: bool, allowed_skips: Collection[str] = ()) -> None:
+def make(root: pathlib.Path, output: pathlib.Path, install: bool, allowed_skips: Collection[str] = (), architectures: Sequence[str] = ()) -> None:
     """Creates `output` by a rename, so that a failed or interrupted run leaves no partial release."""
     commit, version = _clean_commit(root), package.cargo_version(root)
     _check_changelog((root / "CHANGELOG.md").read_text(), version)
@@ -50,6 +53,7 @@ def make(root: pathlib.Path, output: pathlib.Path, install: bool, allowed_skips:
     if output.exists():
         raise Failure(f"{output} exists", "remove it, or choose another --output")
     remarks = release_test.require_passed(root, allowed_skips)
+    third_party.require_syft()
     output.parent.mkdir(parents=True, exist_ok=True)
     flags = ["--install"] if install else []
     with tempfile.TemporaryDirectory(prefix=".lus-release-", dir=output.parent) as folder:
@@ -61,7 +65,13 @@ def make(root: pathlib.Path, output: pathlib.Path, install: bool, allowed_skips:
         site = pathlib.Path(_run(root / "tools/site", *flags)).parent
         _archive(site, files / f"manual-lus-{version}.tar.gz", f"manual-lus-{version}")
         package_chart(root, files)
-        _run(root / "tools/package", *flags, "--portable", "--output", str(files))
+        third_party.write_sbom(root, version, files / f"lus-{version}.cdx.json")
+        for architecture in dict.fromkeys(architectures or cross.ARCHITECTURES):
+            # tools/package removes other packages from its folder. Those without programs are the same for each architecture.
+            packages = pathlib.Path(folder) / architecture
+            _run(root / "tools/package", *flags, "--portable", "--output", str(packages), "--arch", architecture)
+            for path in packages.iterdir():
+                path.replace(files / path.name)
         if _clean_commit(root) != commit:
             raise Failure("HEAD moved during the build", "repeat the command")
         sums = [f"{_sha256(path)}  {path.name}\n" for path in sorted(files.iterdir())]

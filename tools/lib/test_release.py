@@ -6,11 +6,13 @@ import pathlib
 import tarfile
 import tempfile
 import unittest
+import unittest.mock
 
 import release
 import release_test
 import results
 import sources
+import third_party
 from commands import output_of
 from steps import Outcome
 from ui import Failure
@@ -18,7 +20,7 @@ from ui import Failure
 STEPS = release_test.step_names()
 SCRIPT = '#!/bin/sh -e\ncd "$(dirname "$0")/.."\n'
 SITE = SCRIPT + 'mkdir -p target/site\necho page >target/site/index.html\necho "$PWD/target/site/index.html"\n'
-PACKAGE = SCRIPT + '[ "$1 $2" = "--portable --output" ]\necho archive >"$3/lus-1.2.0.tar.gz"\n'
+PACKAGE = SCRIPT + '[ "$1 $2 $4" = "--portable --output --arch" ]\nmkdir "$3"\ntouch "$3/lus-1.2.0-$5.tar.gz" "$3/lus-host_all.deb"\n'
 
 
 class ReleaseTest(unittest.TestCase):
@@ -28,6 +30,7 @@ class ReleaseTest(unittest.TestCase):
         self.output = self.root / "dist/new"
         (self.root / release.CHART).mkdir(parents=True)
         (self.root / release.CHART / "linked").symlink_to("../../site")
+        self.enterContext(unittest.mock.patch.multiple(third_party, require_syft=lambda: None, write_sbom=lambda _root, _version, path: path.touch()))
         self.git("init")
         with (self.root / ".git/config").open("a") as config:
             config.write("[user]\nname=Test\nemail=test@example.com\n[commit]\ngpgsign=no\n[tag]\ngpgsign=no\n")
@@ -62,13 +65,17 @@ class ReleaseTest(unittest.TestCase):
         self.git("tag", "-am", "Release", "v1.2.0")
         release.make(self.root, self.output, False)
         verified = output_of("sha256sum", "--check", "--strict", "SHA256SUMS", cwd=self.output)
-        self.assertEqual(verified.splitlines(), ["lus-1.2.0.tar.gz: OK", "lus-1.2.0.tgz: OK", "manual-lus-1.2.0.tar.gz: OK"])
+        names = ["lus-1.2.0-amd64.tar.gz", "lus-1.2.0-arm64.tar.gz", "lus-1.2.0.cdx.json", "lus-1.2.0.tgz", "lus-host_all.deb", "manual-lus-1.2.0.tar.gz"]
+        self.assertEqual(verified.splitlines(), [f"{name}: OK" for name in names])
         with tarfile.open(self.output / "lus-1.2.0.tgz") as chart:
             self.assertTrue(chart.getmember("lus/linked").isfile())
         with tarfile.open(self.output / "manual-lus-1.2.0.tar.gz") as manual:
             self.assertIn("manual-lus-1.2.0/index.html", manual.getnames())
+
+    def test_a_release_can_leave_an_architecture_out(self):
+        release.make(self.root, self.output, False, architectures=["amd64"])
         # doc/install.md unpacks this pattern in /.
-        self.assertEqual(len(list(self.output.glob("lus-*.tar.gz"))), 1)
+        self.assertEqual([path.name for path in self.output.glob("lus-*.tar.gz")], ["lus-1.2.0-amd64.tar.gz"])
 
     def test_a_version_that_the_changelog_lacks_is_refused(self):
         for version, sections in (
