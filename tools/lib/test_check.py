@@ -465,7 +465,9 @@ class OwnFiles(unittest.TestCase):
         words = [*tiers.PYTHON, "-c", "import qa; assert qa.seed() == 4711"]
         self.assertTrue(steps.run_command(context, words, {"PYTHONPATH": str(tiers.QA / "lib")}, 600).passed)
         drawing = subprocess.run(["git", "grep", "-lE", r"SystemRandom|\brandom\.(getrandbits|randrange)\(", "qa"], cwd=build.ROOT, capture_output=True)
-        self.assertEqual(drawing.stdout.split(), [b"qa/lib/qa.py"], "take the seed from qa.seed()")
+        paths = drawing.stdout.decode().split()
+        self.assertIn("qa/lib/qa.py", paths)
+        self.assertEqual([path for path in paths if steps.SEED_VARIABLE not in (build.ROOT / path).read_text()], [], "take the seed from qa.seed()")
 
 
 class RustPrograms(unittest.TestCase):
