@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
 
+use bytes::Bytes;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::directory::MIRRORING;
@@ -103,6 +104,71 @@ fn split_by_queue(ids: impl Iterator<Item = u64>, queue: Option<&[Range<u64>]>) 
     ids.partition(|id| queue.is_none_or(|queue| queue.iter().any(|range| range.contains(id))))
 }
 
+/// The removed snapshots of an image that have a record, and the state of its mirroring.
+struct Removals<'a> {
+    /// The records by snapshot ID.
+    records: BTreeMap<u64, Bytes>,
+    entries: &'a [SnapshotEntry],
+    /// The image's present [`copies`].
+    copies: String,
+    /// The ID of the snapshot at which a full copy would end.
+    end: u64,
+    /// Whether a peer may be making a full copy. With snapshot-based mirroring, the peers' status can rule that out.
+    is_copying: bool,
+}
+
+/// The result of [`Removals::decide`].
+#[derive(Debug, Default, PartialEq, Eq)]
+struct Decision {
+    /// Set if the image needs a resync, to the ID of the snapshot at which the harmed copy ends.
+    resync_up_to: Option<u64>,
+    /// The snapshots whose records must list the present copies, so that each new copy is reported once.
+    outdated: Vec<u64>,
+    /// The snapshots that no longer need a record.
+    trimmed: Vec<u64>,
+}
+
+impl<'a> Removals<'a> {
+    fn of(omap: impl IntoIterator<Item = (String, Bytes)>, entries: &'a [SnapshotEntry]) -> Self {
+        let records = omap
+            .into_iter()
+            .filter_map(|(key, record)| Some((key.strip_prefix(RECORD_PREFIX)?.parse::<u64>().ok()?, record)))
+            // A removal that is still running ends with a header update. The snapshot is in the queue by then.
+            .filter(|(id, _)| entries.iter().all(|entry| entry.id != *id))
+            .collect();
+        let end = end_of_full_copy(entries).or_else(|| sync_point(entries)).unwrap_or(0);
+        Self { records, entries, copies: copies(entries), end, is_copying: true }
+    }
+
+    fn has_new_copy(&self, id: u64) -> bool {
+        has_new_copy(&self.records[&id], &self.copies)
+    }
+
+    /// Whether a full copy passes the removed snapshot `id`, in a way that is harmful unless the snapshot is trimmed.
+    fn is_copied(&self, id: u64) -> bool {
+        (self.is_copying || self.has_new_copy(id))
+            && id < self.end
+            && follows_kept_snapshot(self.entries, &[id])
+    }
+
+    fn are_being_copied(&self) -> bool {
+        self.records.keys().any(|id| self.is_copied(*id))
+    }
+
+    /// `queue` is the pool's trim queue, if it could be read. `was_watched` is false in an owner's first round.
+    fn decide(&self, queue: Option<&[Range<u64>]>, was_watched: bool) -> Decision {
+        let (untrimmed, trimmed) = split_by_queue(self.records.keys().copied(), queue);
+        let has_copied = |ids: &[u64]| ids.iter().any(|id| self.is_copied(*id));
+        // Without an owner, nobody has seen whether the trim or the copy came first.
+        let needs_resync = has_copied(&untrimmed) || (!was_watched && has_copied(&trimmed));
+        Decision {
+            resync_up_to: needs_resync.then_some(self.end),
+            outdated: untrimmed.into_iter().filter(|id| self.has_new_copy(*id)).collect(),
+            trimmed,
+        }
+    }
+}
+
 impl Image {
     /// Marks the image for a resync whenever a full copy meets an untrimmed snapshot. The image's owner runs this, and drops
     /// the future before it closes the image. `pool` is the image's pool. While the check keeps failing, `on_failure` is
@@ -144,42 +210,32 @@ impl Image {
                 return Ok(());
             }
             let entries = pool.snapshot_entries(self.id()).await?;
-            let mut removed = BTreeMap::from_iter(records.into_iter().filter_map(|(key, record)| {
-                Some((key.strip_prefix(RECORD_PREFIX)?.parse::<u64>().ok()?, record))
-            }));
-            // A removal that is still running ends with a header update. The snapshot is in the queue by then.
-            removed.retain(|id, _| entries.iter().all(|it| it.id != *id));
-            if removed.is_empty() {
+            let mut removals = Removals::of(records, &entries);
+            if removals.records.is_empty() {
                 return Ok(());
             }
-            let (end, is_copying) = match end_of_full_copy(&entries) {
-                Some(end) => (end, self.is_in_full_copy().await?),
-                None => (sync_point(&entries).unwrap_or(0), true),
-            };
-            let current = copies(&entries);
-            let is_new = |id: &u64| has_new_copy(&removed[id], &current);
-            let is_copied =
-                |id: &u64| (is_copying || is_new(id)) && *id < end && follows_kept_snapshot(&entries, &[*id]);
+            if end_of_full_copy(&entries).is_some() {
+                removals.is_copying = self.is_in_full_copy().await?;
+            }
             let mut pause = PEER_POLL;
-            if removed.keys().any(is_copied) || Instant::now() >= next_query {
+            if removals.are_being_copied() || Instant::now() >= next_query {
                 let queue = pool.trim_queue(self.id()).await;
                 if let Err(error) = &queue {
                     tracing::warn!("cannot tell whether removed snapshots are trimmed: {error}");
                 }
                 next_query = Instant::now() + TRIM_POLL;
-                let (untrimmed, trimmed) = split_by_queue(removed.keys().copied(), queue.as_deref().ok());
-                // Without an owner, nobody has seen whether the trim or the copy came first.
-                if untrimmed.iter().any(is_copied) || (!was_watched && trimmed.iter().any(is_copied)) {
+                let Decision { resync_up_to, outdated, trimmed } =
+                    removals.decide(queue.as_deref().ok(), was_watched);
+                if let Some(end) = resync_up_to {
                     // The ID tells a resync that went wrong from the copy that it was to repair.
                     pool.mark_for_resync(self.id(), &format!("{CAUSE} (up to snapshot ID {end})")).await?;
                     pause = TRIM_POLL;
                 }
-                // Each new copy is reported once.
-                let outdated = Vec::from_iter(
-                    untrimmed.into_iter().filter(is_new).map(|id| (record_key(id), current.clone())),
-                );
                 if !outdated.is_empty() {
-                    pool.write(&header, WriteOp::new().assert_exists().omap_set(outdated)).await?;
+                    let records = Vec::from_iter(
+                        outdated.into_iter().map(|id| (record_key(id), removals.copies.clone())),
+                    );
+                    pool.write(&header, WriteOp::new().assert_exists().omap_set(records)).await?;
                 }
                 if !trimmed.is_empty() {
                     let keys = Vec::from_iter(trimmed.into_iter().map(record_key));
@@ -201,22 +257,71 @@ mod tests {
 
     #[test]
     fn only_another_peer_or_global_id_is_a_new_copy() {
-        let of = |name: &str, peers: &str| {
-            copies(&[SnapshotEntry {
-                id: 1,
-                name: name.to_owned(),
-                kind: crate::SnapshotKind::Mirror,
-                uses_parent: false,
-                is_in_use: false,
-                has_valid_object_map: true,
-                mirror_peers: peers.chars().map(String::from).collect(),
-            }])
-        };
+        let of = |name: &str, peers: &str| copies(&entries(&[(1, (name, peers))]));
         let record = of(".mirror.primary.g.1", "ab");
         assert!(has_new_copy(b"", &record));
         assert!(!has_new_copy(record.as_bytes(), &of(".mirror.primary.g.2", "b")));
         assert!(has_new_copy(record.as_bytes(), &of(".mirror.primary.g.2", "bc")));
         assert!(has_new_copy(record.as_bytes(), &of(".mirror.primary.h.2", "a")));
+    }
+
+    const KEPT: (&str, &str) = ("user", "");
+    const MIRRORED: (&str, &str) = (".mirror.primary.g.1", "a");
+    const KNOWN_COPY: &str = "g/a ";
+    const UNTRIMMED: Option<&[Range<u64>]> = Some(&[1..2, 5..6]);
+    const TRIMMED: Option<&[Range<u64>]> = Some(&[]);
+
+    /// Lists snapshots by ID, name and peers.
+    fn entries(snapshots: &[(u64, (&str, &str))]) -> Vec<SnapshotEntry> {
+        Vec::from_iter(snapshots.iter().map(|&(id, (name, peers))| SnapshotEntry {
+            id,
+            name: name.to_owned(),
+            kind: if peers.is_empty() { crate::SnapshotKind::User } else { crate::SnapshotKind::Mirror },
+            uses_parent: false,
+            is_in_use: false,
+            has_valid_object_map: true,
+            mirror_peers: peers.chars().map(String::from).collect(),
+        }))
+    }
+
+    #[test]
+    fn resync_follows_a_full_copy_that_may_have_come_before_the_trim() {
+        let entries = entries(&[(4, KEPT), (6, MIRRORED)]);
+        let resync = || Decision { resync_up_to: Some(6), ..Decision::default() };
+        let forget = || Decision { trimmed: vec![5], ..Decision::default() };
+        for (record, is_copying, queue, was_watched, expected) in [
+            (KNOWN_COPY, false, UNTRIMMED, false, Decision::default()),
+            (KNOWN_COPY, false, TRIMMED, false, forget()),
+            (KNOWN_COPY, true, UNTRIMMED, true, resync()),
+            (KNOWN_COPY, true, None, true, resync()),
+            (KNOWN_COPY, true, TRIMMED, true, forget()),
+            (KNOWN_COPY, true, TRIMMED, false, Decision { trimmed: vec![5], ..resync() }),
+            ("", false, UNTRIMMED, true, Decision { outdated: vec![5], ..resync() }),
+            ("", false, TRIMMED, true, forget()),
+            ("", false, TRIMMED, false, Decision { trimmed: vec![5], ..resync() }),
+        ] {
+            let removals =
+                Removals { is_copying, ..Removals::of([(record_key(5), record.into())], &entries) };
+            let decision = removals.decide(queue, was_watched);
+            assert_eq!(decision, expected, "{record:?} {is_copying} {queue:?} {was_watched}");
+        }
+    }
+
+    #[test]
+    fn only_a_completed_removal_between_a_kept_snapshot_and_the_end_of_the_copy_is_harmful() {
+        for (snapshots, expected) in [
+            (&[(4, KEPT), (6, MIRRORED)][..], Some(6)),
+            (&[(4, KEPT), (7, (".rbd-mirror.x", ""))], Some(7)),
+            (&[(4, KEPT), (5, KEPT), (6, MIRRORED)], None),
+            (&[(6, KEPT), (7, MIRRORED)], None),
+            (&[(3, KEPT), (4, MIRRORED), (6, MIRRORED)], None),
+            (&[(4, KEPT)], None),
+        ] {
+            let entries = entries(snapshots);
+            let removals = Removals::of([(record_key(5), KNOWN_COPY.into())], &entries);
+            assert_eq!(removals.decide(UNTRIMMED, true).resync_up_to, expected, "{snapshots:?}");
+            assert_eq!(removals.are_being_copied(), expected.is_some(), "{snapshots:?}");
+        }
     }
 
     #[test]
