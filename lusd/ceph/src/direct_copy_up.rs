@@ -102,7 +102,8 @@ impl CloneObjects {
         loop {
             for number in numbers.by_ref().take(COPY_UPS_MAX - tasks.len()) {
                 let objects = self.clone();
-                tasks.spawn(async move { (number, objects.copy_up(number, missing_map).await) });
+                let copy_up = async move { (number, objects.copy_up(number, missing_map).await) };
+                tasks.spawn(lusd_common::crash_context::inherit(copy_up));
             }
             let Some(ended) = tasks.join_next().await else { return Ok(deferred) };
             match ended.map_err(|_| Error::Shutdown { op: "sparse_copyup" })? {

@@ -119,10 +119,10 @@ impl Image {
         if let Some(guard) = QueryGuard::begin(&self.inner.extent_queries) {
             let image = self.clone();
             // Run the query in a separate task, so that it still counts toward `QUERIES_MAX` after the timeout.
-            let query = tokio::spawn(async move {
+            let query = tokio::spawn(lusd_common::crash_context::inherit(async move {
                 let _guard = guard;
                 image.extents(offset, len).await
-            });
+            }));
             match tokio::time::timeout(QUERY_TIMEOUT, query).await {
                 Ok(Ok(Ok(extents))) => return extents,
                 Ok(Ok(Err(error))) => tracing::debug!(%error, "extent query failed"),

@@ -31,10 +31,15 @@ pub fn call_for<T>(lu: Option<LuId>, call: impl FnOnce() -> T) -> T {
     result
 }
 
-/// Runs `work` on behalf of `lu`. Tasks that it spawns are not included.
+/// Runs `work` on behalf of `lu`. Tasks that it spawns need [`inherit`].
 pub fn with_lu<F: Future>(lu: LuId, work: F) -> impl Future<Output = F::Output> {
-    let mut work = Box::pin(work);
-    poll_fn(move |cx| call_for(Some(lu), || work.as_mut().poll(cx)))
+    call_for(Some(lu), || inherit(work))
+}
+
+/// Runs `work` on behalf of the LU that the caller is working for, even as a task of its own.
+pub fn inherit<F: Future>(work: F) -> impl Future<Output = F::Output> {
+    let (lu, mut work) = (lu(), Box::pin(work));
+    poll_fn(move |cx| call_for(lu, || work.as_mut().poll(cx)))
 }
 
 /// Runs a connection of `host`.

@@ -19,6 +19,7 @@ pub mod settings;
 mod simulation;
 pub mod space;
 mod stored_image;
+mod write;
 mod write_tracker;
 
 use std::sync::Arc;
@@ -30,9 +31,11 @@ use lusd_block::backend::{
 use lusd_block::erase;
 use lusd_block::shard::ShardContext;
 use lusd_ceph::{Errno, Image, Pool, SubmitError, Token};
+use lusd_common::crash_context;
 use lusd_completion::{CompletionQueue, Mapped, Op, OpBuffers};
 use lusd_scsi::Operation;
 use smallvec::smallvec;
+use tokio::task::JoinHandle;
 
 use self::ceph::{OpenImage, RadosImage};
 use self::copy_up::CopyUps;
@@ -40,6 +43,7 @@ use self::deallocation::{Deallocation, Deallocator};
 use self::native::{NativeClient, NativeReads};
 use self::space::{ImageSpace, Room};
 use self::stored_image::StoredImage;
+use self::write::Write;
 
 /// An RBD image that is open read-write, with its exclusive lock held.
 pub struct RbdBackend {
@@ -81,28 +85,25 @@ impl RbdBackend {
         queue: &Arc<CompletionQueue>,
         token: u64,
         observer: Option<impl FnOnce(bool) + Send + 'static>,
-        (offset, len): (u64, u64),
+        range: (u64, u64),
         call: impl FnOnce(&Image, &Arc<CompletionQueue>, Token) -> Result<(), SubmitError> + Send + 'static,
     ) -> Submitted {
-        if self.open.space.room() != Room::Available {
-            return Submitted::Done(Err(BackendError::NoSpace));
-        }
-        if !self.copy_ups.is_needed(&self.open, offset, len) {
-            return submitted(call(&self.open.image, queue, tracked(&self.open.space, token, observer)));
-        }
-        let (open, copy_ups, queue) = (self.open.clone(), self.copy_ups.clone(), queue.clone());
-        let preparation = open.image.prepare_write();
-        tokio::spawn(async move {
-            let sent = copy_ups.run(&open, offset, len).await.and_then(|()| {
-                call(&open.image, &queue, tracked(&open.space, token, observer))
-                    .map_err(|refused| refused.errno)
-            });
-            drop(preparation);
-            if let Err(errno) = sent {
-                queue.complete(token, Err(errno));
+        let send = move |open: &OpenImage, queue: &Arc<CompletionQueue>| {
+            call(&open.image, queue, tracked(&open.space, token, observer))
+        };
+        match write::start(&self.open, &self.copy_ups, range, queue, send) {
+            Write::Refused => Submitted::Done(Err(BackendError::NoSpace)),
+            Write::Sent(sent) => submitted(sent),
+            Write::Deferred(sent) => {
+                let queue = queue.clone();
+                spawn_for_lu(async move {
+                    if let Err(errno) = sent.await.and_then(|sent| sent.map_err(|refused| refused.errno)) {
+                        queue.complete(token, Err(errno));
+                    }
+                });
+                Submitted::Pending
             }
-        });
-        Submitted::Pending
+        }
     }
 }
 
@@ -223,6 +224,11 @@ impl Backend for RbdBackend {
     }
 }
 
+/// Spawns a task whose crash is blamed on the caller's LU. Otherwise failovers would carry that crash to every daemon.
+fn spawn_for_lu<T: Send + 'static>(work: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
+    tokio::spawn(crash_context::inherit(work))
+}
+
 /// Runs an operation of several steps, and completes it on `queue`. Its result may be a list of extents.
 fn spawn(
     queue: &Arc<CompletionQueue>,
@@ -230,7 +236,7 @@ fn spawn(
     steps: impl Future<Output = Result<Option<Vec<(u64, u64)>>, Errno>> + Send + 'static,
 ) -> Submitted {
     let mut op = Op::new(queue, token, None, OpBuffers::None, 0);
-    tokio::spawn(async move {
+    spawn_for_lu(async move {
         match steps.await {
             Ok(None) => op.end(0),
             Ok(Some(extents)) => {
@@ -246,4 +252,25 @@ fn spawn(
 /// The failure state that an interrupted SANITIZE or FORMAT UNIT has left on `image`, if any.
 pub async fn interrupted_erase(image: &Image) -> Operation {
     erase::interrupted_erase(image.name(), image.metadata(erase::MARKER_KEY).await)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn later_steps_of_an_operation_work_for_its_lu() {
+        let lu = Some(lus_map::LuId(Default::default()));
+        let (sender, seen) = tokio::sync::oneshot::channel();
+        let steps = async {
+            tokio::task::yield_now().await;
+            let nested = spawn_for_lu(async { crash_context::lu() }).await.unwrap();
+            sender.send([crash_context::lu(), nested]).unwrap();
+            Ok(None)
+        };
+        let queue = CompletionQueue::new().unwrap();
+        crash_context::call_for(lu, || spawn(&queue, 0, steps));
+        assert_eq!(seen.await.unwrap(), [lu; 2]);
+        assert_eq!(crash_context::lu(), None);
+    }
 }

@@ -101,7 +101,8 @@ impl NativeReads {
             is_checking: AtomicBool::new(false),
             check_wanted: check_wanted.clone(),
         });
-        let checker = tokio::spawn(run_checks(Arc::downgrade(&shared), pool, check_wanted).in_current_span());
+        let checker =
+            crate::spawn_for_lu(run_checks(Arc::downgrade(&shared), pool, check_wanted).in_current_span());
         Self { shared, checker: checker.abort_handle() }
     }
 

@@ -10,12 +10,14 @@ use std::sync::Arc;
 
 use lusd_block::buffer;
 use lusd_ceph::{Errno, FinishedRead, Image, SubmitError};
+use lusd_common::crash_context;
 use lusd_completion::CompletionQueue;
 use lusd_sam::is_zero;
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 
 use crate::ceph::Osds;
+use crate::spawn_for_lu;
 use crate::stored_image::StoredImage;
 
 /// Submits a read, which completes on `queue`. `guard` is dropped when librbd is done with the read. Call the function inside
@@ -30,6 +32,7 @@ pub(crate) fn submit(
 ) -> Result<(), SubmitError> {
     let check = ReadCheck::begin(stored, image.header_changes(), offset, image.layout().stripe_unit);
     let runtime = Handle::current();
+    let lu = crash_context::lu();
     image.read_inspected(
         queue,
         token,
@@ -37,10 +40,12 @@ pub(crate) fn submit(
         buffer::with_capacity(len),
         move |read: FinishedRead| {
             drop(guard);
-            match check.fence_for(read.data()) {
-                Some(fence) => drop(runtime.spawn(async move { read.complete(fence.await) })),
+            crash_context::call_for(lu, || match check.fence_for(read.data()) {
+                Some(fence) => {
+                    runtime.spawn(crash_context::inherit(async move { read.complete(fence.await) }));
+                }
                 None => read.complete(Ok(())),
-            }
+            });
         },
     )
 }
@@ -62,7 +67,7 @@ impl<O: Osds> ReadCheck<O> {
         offset: u64,
         stripe_unit: u64,
     ) -> Self {
-        let beside = stored.may_have_parent(header_changes).then(|| tokio::spawn(stored.check_fence()));
+        let beside = stored.may_have_parent(header_changes).then(|| spawn_for_lu(stored.check_fence()));
         Self { stored: stored.clone(), beside, offset, stripe_unit }
     }
 

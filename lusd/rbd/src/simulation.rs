@@ -1,4 +1,4 @@
-//! Runs this crate's reads, queries and deallocations against a model of Ceph.
+//! Runs this crate's reads, writes, queries and deallocations against a model of Ceph.
 //!
 //! A seed chooses an image and a few overlapping commands. They run once for each of their steps and each event. That step
 //! waits while the event happens. `LUS_RBD_SEEDS=FIRST..END` selects other seeds.
@@ -22,8 +22,8 @@ use crate::copy_up::CopyUps;
 use crate::deallocation::Deallocator;
 use crate::holes::is_hole;
 use crate::read::ReadCheck;
-use crate::space::Room;
 use crate::stored_image::StoredImage;
+use crate::write;
 
 const DEFAULT_SEEDS: Range<u64> = 0..64;
 
@@ -80,16 +80,12 @@ impl World {
     }
 
     async fn write(&self, bytes: &Range<u64>, value: u8) -> Result<(), Errno> {
-        if self.model.room() != Room::Available {
-            return Err(Errno::ENOSPC);
+        let send = |model: &Model, (): &()| model.change(bytes.clone(), Some(value));
+        match write::start(&self.model, &self.copy_ups, (bytes.start, bytes.end - bytes.start), &(), send) {
+            write::Write::Refused => Err(Errno::ENOSPC),
+            write::Write::Sent(written) => written.await,
+            write::Write::Deferred(sent) => sent.await?.await,
         }
-        let (len, preparation) = (bytes.end - bytes.start, self.model.prepare_write());
-        if self.copy_ups.is_needed(&self.model, bytes.start, len) {
-            self.copy_ups.run(&self.model, bytes.start, len).await?;
-        }
-        let written = self.model.change(bytes.clone(), Some(value));
-        drop(preparation);
-        written.await
     }
 
     async fn perform(&self, action: Action, bytes: &Range<u64>) -> Result<(), String> {

@@ -97,7 +97,7 @@ impl<O: Osds> StoredImage<O> {
         let may_have_parent = self.may_have_parent.load(Relaxed);
         if may_have_parent && self.asked_at.swap(header_changes, Relaxed) != header_changes {
             let image = self.clone();
-            tokio::spawn(async move { image.describe(header_changes).await.is_ok() });
+            crate::spawn_for_lu(async move { image.describe(header_changes).await.is_ok() });
         }
         may_have_parent
     }

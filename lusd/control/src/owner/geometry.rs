@@ -26,10 +26,10 @@ impl Task {
             // Use a separate task, so that a call that hangs keeps its semaphore permit. This bounds the number of
             // blocked threads per RADOS pool.
             let read = self.shared.control.read_geometry(lu);
-            tokio::spawn(async move {
+            tokio::spawn(lusd_common::crash_context::inherit(async move {
                 let _permit = permit;
                 read.await
-            })
+            }))
             .await
         };
         match tokio::time::timeout(GEOMETRY_TIMEOUT, read).await {

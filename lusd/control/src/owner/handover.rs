@@ -241,7 +241,7 @@ impl Task {
             if let Err(error) = image.lock_release().await {
                 warn!(%error, "cannot release the lock");
             }
-            tokio::spawn(close(image));
+            tokio::spawn(lusd_common::crash_context::inherit(close(image)));
         }
         let mut wanted = self.wanted.clone();
         tokio::select! {

@@ -160,7 +160,8 @@ impl Inspector {
             if self.waiting.iter().any(|recheck| recheck.force) {
                 return;
             }
-            self.running = self.header.inspect(self.due.take().unwrap_or(true)).map(tokio::spawn);
+            let inspection = self.header.inspect(self.due.take().unwrap_or(true));
+            self.running = inspection.map(lusd_common::crash_context::inherit).map(tokio::spawn);
         }
     }
 

@@ -244,10 +244,10 @@ impl Task {
                     let permit = shared.pool_limit.acquire(&lu).await;
                     // Use a separate task, so that a call that hangs in librbd keeps its semaphore permit. This bounds
                     // the number of blocked threads per RADOS pool.
-                    let asked = tokio::spawn(async move {
+                    let asked = tokio::spawn(lusd_common::crash_context::inherit(async move {
                         let _permit = permit;
                         owner.await
-                    });
+                    }));
                     asked.await.unwrap_or(Ok(false))
                 }));
             }
@@ -373,7 +373,7 @@ impl Task {
         unit.scsi.discard_handover_state();
         match held.image {
             Some(image) if ended => close(image).await,
-            Some(image) => drop(tokio::spawn(close(image))),
+            Some(image) => drop(tokio::spawn(lusd_common::crash_context::inherit(close(image)))),
             None => {}
         }
         warn!(epoch = epoch.0, "lost");

@@ -178,9 +178,9 @@ impl SnapshotWorker {
         if let Some(watch) =
             steps.image.watch_full_copies(Box::new(report_unchecked(service.clone(), unit.id)))
         {
-            task.spawn(watch.in_current_span());
+            task.spawn(lusd_common::crash_context::inherit(watch.in_current_span()));
         }
-        task.spawn(steps.run(lock.clone()).in_current_span());
+        task.spawn(lusd_common::crash_context::inherit(steps.run(lock.clone()).in_current_span()));
         Self { queues: queues.clone(), service: service.clone(), lu: unit.id, lock, _task: task }
     }
 
