@@ -342,7 +342,7 @@ impl Task {
                 if until.is_none() && !self.reclaim(&wanted.lu, &client.current()).await {
                     until = Some(Instant::now() + RETRY_MAX);
                 }
-                unit = self.idle(unit, until).await;
+                self.idle(&unit, until).await;
                 continue;
             }
             if image_of(&lu).is_some() && !self.await_batch(&unit).await {
@@ -358,7 +358,7 @@ impl Task {
                     (backoff, self.foreign_until) = (RETRY, None);
                     self.clear_health_check();
                     self.accept(&unit, true);
-                    unit = self.sync_geometry(unit, &wanted.lu, &held).await;
+                    self.sync_geometry(&unit, &wanted.lu, &held);
                     self.serve(&unit, &wanted.lu, held, &mut client).await;
                     unit = self.replace_if_stuck(unit, &wanted.lu).await;
                 }

@@ -133,7 +133,9 @@ pub struct LogicalUnit {
     thin: bool,
     space: Option<SpaceTracker>,
     write_cache: bool,
-    limits: Limits,
+    limits: RwLock<Limits>,
+    /// The one limit that READ and WRITE need. It never changes, so they take no lock.
+    transfer_bytes_max: u64,
     /// Always a multiple of the block size.
     capacity_bytes: AtomicU64,
     access: AtomicU8,
@@ -172,7 +174,8 @@ impl LogicalUnit {
             thin: config.thin,
             space: config.soft_threshold_percent.filter(|_| config.thin).map(SpaceTracker::new),
             write_cache: config.write_cache,
-            limits: config.limits,
+            limits: RwLock::new(config.limits),
+            transfer_bytes_max: config.limits.transfer_bytes_max,
             capacity_bytes: AtomicU64::new(whole_blocks(config.capacity_bytes, config.block_size)),
             access: AtomicU8::new(access as u8),
             operation: OperationCell::default(),
@@ -251,23 +254,46 @@ impl LogicalUnit {
     }
 
     /// Transfer limits and I/O geometry.
-    pub fn limits(&self) -> &Limits {
-        &self.limits
+    pub fn limits(&self) -> Limits {
+        *self.limits.read()
+    }
+
+    /// MAXIMUM TRANSFER LENGTH in bytes.
+    #[inline]
+    pub(crate) fn transfer_bytes_max(&self) -> u64 {
+        self.transfer_bytes_max
+    }
+
+    /// Replaces the limits, except for the maximum transfer length. If they have changed, raises INQUIRY DATA HAS CHANGED
+    /// for every nexus and returns true. Commands that are already planned keep their plan.
+    ///
+    /// # Errors
+    /// Fails, and changes nothing, if a limit does not fit the block size or its field.
+    pub fn set_limits(&self, limits: Limits) -> Result<bool, LogicalUnitError> {
+        let limits = Limits { transfer_bytes_max: self.transfer_bytes_max, ..limits };
+        if !limits.fits(self.block_size.bytes()) {
+            return Err(LogicalUnitError::Limits(limits));
+        }
+        let differs = std::mem::replace(&mut *self.limits.write(), limits) != limits;
+        if differs {
+            self.raise(UnitAttention::InquiryDataHasChanged, None);
+        }
+        Ok(differs)
     }
 
     /// MAXIMUM COMPARE AND WRITE LENGTH in bytes: at most 255 blocks, one RADOS object, and half the maximum transfer
     /// length.
     pub fn compare_and_write_bytes_max(&self) -> u64 {
         (u64::from(u8::MAX) << self.block_size.shift())
-            .min(self.limits.object_bytes)
-            .min(self.limits.transfer_bytes_max / 2)
+            .min(self.limits().object_bytes)
+            .min(self.transfer_bytes_max / 2)
     }
 
     /// Maximum atomic write length in bytes: one RADOS object, capped by the maximum transfer length and the 16-bit
     /// TRANSFER LENGTH field.
     pub fn atomic_bytes_max(&self) -> u64 {
         let field = u64::from(u16::MAX) << self.block_size.shift();
-        self.limits.object_bytes.min(self.limits.transfer_bytes_max).min(field)
+        self.limits().object_bytes.min(self.transfer_bytes_max).min(field)
     }
 
     /// The single value advertised as MAXIMUM ATOMIC TRANSFER LENGTH, ATOMIC ALIGNMENT and ATOMIC TRANSFER LENGTH
@@ -280,7 +306,7 @@ impl LogicalUnit {
         /// MySQL's page size, which is also the cluster size of file systems tuned for it.
         const PAGE_BYTES: u64 = 16 << 10;
         // The largest power of two that divides the object size.
-        let divisor = 1 << self.limits.object_bytes.trailing_zeros();
+        let divisor = 1 << self.limits().object_bytes.trailing_zeros();
         self.atomic_bytes_max().min(divisor).min(PAGE_BYTES)
     }
 

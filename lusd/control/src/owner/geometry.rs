@@ -72,41 +72,21 @@ impl Task {
         }
     }
 
-    /// Like [`Task::create_unit`], but keeps the barriers of `old`, which the LU's record may lack.
-    async fn replace_unit(
-        &self,
-        old: &Unit,
-        lu: &Lu,
-        geometry: Geometry,
-        access: AccessState,
-    ) -> Option<Arc<Unit>> {
-        self.create_unit(lu, geometry, access).await.inspect(|new| new.adopt_barriers(&old.barriers.stored()))
+    /// Updates `unit` to the geometry of the acquired image.
+    pub(super) fn sync_geometry(&self, unit: &Unit, lu: &Lu, held: &Held) {
+        let geometry = held.image.as_ref().map_or_else(|| Geometry::of_map(lu), |image| image.geometry());
+        self.reshape(unit, geometry);
     }
 
-    /// Updates `unit` to the geometry of the acquired image. Returns a new `Unit` if the block limits have changed.
-    pub(super) async fn sync_geometry(&self, unit: Arc<Unit>, lu: &Lu, held: &Held) -> Arc<Unit> {
-        let geometry = match &held.image {
-            Some(image) => image.geometry(),
-            None => Geometry::of_map(lu),
-        };
-        self.reshape(unit, lu, geometry, AccessState::Transitioning).await
-    }
-
-    pub(super) async fn reshape(
-        &self,
-        unit: Arc<Unit>,
-        lu: &Lu,
-        geometry: Geometry,
-        access: AccessState,
-    ) -> Arc<Unit> {
-        if *unit.scsi.limits() != geometry.limits()
-            && let Some(other) = self.replace_unit(&unit, lu, geometry, access).await
-        {
-            return other;
+    /// Sets the LU's limits, data pool and size, and notifies hosts of changes.
+    pub(super) fn reshape(&self, unit: &Unit, geometry: Geometry) {
+        match unit.scsi.set_limits(geometry.limits()) {
+            Ok(true) => self.shared.service.note_change(),
+            Ok(false) => {}
+            Err(error) => error!(%error, "cannot present the image's layout to hosts"),
         }
         unit.set_data_pool(geometry.data_pool);
-        self.resize(&unit, geometry.size);
-        unit
+        self.resize(unit, geometry.size);
     }
 
     /// Replaces `unit` with a new one if waiting for its in-flight I/O timed out. The stuck operations keep the old
@@ -123,7 +103,10 @@ impl Task {
             object_size: unit.scsi.limits().object_bytes,
             data_pool: unit.data_pool(),
         };
-        self.replace_unit(&unit, lu, geometry, unit.scsi.access()).await.unwrap_or(unit)
+        let Some(new) = self.create_unit(lu, geometry, unit.scsi.access()).await else { return unit };
+        // The LU's record may lack the newest barriers.
+        new.adopt_barriers(&unit.barriers.stored());
+        new
     }
 
     /// Sets the LU's capacity, and notifies hosts if it has changed.

@@ -11,7 +11,6 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use lus_map::{ClientAddr, DaemonId, Lu};
 use lusd_block::lu::Unit;
-use lusd_scsi::AccessState;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use tracing::info;
@@ -91,22 +90,22 @@ async fn wait_until_successor(shared: &Shared, lu: &Lu) {
 impl Task {
     /// Waits, while this daemon does not serve the LU, until the map changes for the LU or `until` passes. Refreshes
     /// the LU's size periodically and when a host asks for it.
-    pub(super) async fn idle(&mut self, unit: Arc<Unit>, until: Option<Instant>) -> Arc<Unit> {
+    pub(super) async fn idle(&mut self, unit: &Arc<Unit>, until: Option<Instant>) {
         let unseen = unit.scsi.capacity_bytes() == 0;
         let interval = if unseen { REFRESH_RETRY } else { REFRESH_INTERVAL };
         let (lu, kept) = (self.wanted.borrow().lu.clone(), self.early.as_ref().map(|early| early.until));
         let until = until.into_iter().chain(kept).min();
         tokio::select! {
             biased;
-            _ = self.wanted.changed() => return unit,
-            () = tokio::time::sleep_until(until.unwrap_or_else(Instant::now)), if until.is_some() => return unit,
+            _ = self.wanted.changed() => return,
+            () = tokio::time::sleep_until(until.unwrap_or_else(Instant::now)), if until.is_some() => return,
             () = wait_until_successor(&self.shared, &lu), if kept.is_none() => {
                 if !self.shared.avoids(&lu.id) {
-                    self.shared.crashes.track(&unit, Phase::Opening);
+                    self.shared.crashes.track(unit, Phase::Opening);
                     self.early = self.open_early(lu).await;
-                    self.shared.crashes.track(&unit, Phase::Open);
+                    self.shared.crashes.track(unit, Phase::Open);
                 }
-                return unit;
+                return;
             }
             () = unit.size_refresh_requested() => {}
             () = tokio::time::sleep(interval) => {}
@@ -120,18 +119,12 @@ impl Task {
             _ = wanted.changed() => { unit.invalidate_size(); None }
             seen = self.read_geometry(&lu) => seen,
         };
-        if seen.is_some() {
-            self.accept(&unit, false);
+        if let Some(geometry) = seen {
+            self.accept(unit, false);
+            self.reshape(unit, geometry);
         }
-        let shown = match seen {
-            Some(geometry) => self.reshape(unit.clone(), &lu, geometry, AccessState::Standby).await,
-            None => unit.clone(),
-        };
-        for unit in [unit, shown.clone()] {
-            unit.record_size_refresh(Instant::now().into_std(), seen.is_some());
-        }
+        unit.record_size_refresh(Instant::now().into_std(), seen.is_some());
         self.shared.service.connections.wake_all();
-        shown
     }
 
     /// Opens the image ahead of a possible failover. Errors are ignored; the attempt to acquire the LU finds and

@@ -65,7 +65,7 @@ impl Namespace {
     }
 
     fn attributes(&self) -> (u64, [bool; 2], [u8; 16], Limits) {
-        (self.blocks, [self.read_only, self.has_copy], self.uuid, *self.unit.scsi.limits())
+        (self.blocks, [self.read_only, self.has_copy], self.uuid, self.unit.scsi.limits())
     }
 }
 

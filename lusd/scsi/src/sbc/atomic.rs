@@ -25,7 +25,7 @@ pub(crate) fn compare_and_write(cdb: &Cdb, unit: Unit<'_>) -> Result<Plan, Check
 
 pub(crate) fn orwrite_16(cdb: &Cdb, unit: Unit<'_>) -> Result<Plan, CheckCondition> {
     let extent = Extent::of_16(cdb);
-    Ok(match extent.within(unit.lu, unit.lu.limits().transfer_bytes_max)? {
+    Ok(match extent.within(unit.lu, unit.lu.transfer_bytes_max())? {
         Some(range) => Plan::block(BlockOp::OrWrite(range), range.len, 0).exactly(extent.length_at),
         None => Plan::done(),
     })

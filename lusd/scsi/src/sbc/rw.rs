@@ -9,7 +9,7 @@ use crate::sense::CheckCondition;
 /// Plans a READ. FUA is ignored: the backend never returns stale data, so there is no cache to bypass.
 #[inline]
 fn read(unit: Unit<'_>, extent: Extent) -> Result<Plan, CheckCondition> {
-    Ok(match extent.within(unit.lu, unit.lu.limits().transfer_bytes_max)? {
+    Ok(match extent.within(unit.lu, unit.lu.transfer_bytes_max())? {
         Some(range) => Plan::block(BlockOp::Read(range), 0, range.len),
         None => Plan::done(),
     })
@@ -17,7 +17,7 @@ fn read(unit: Unit<'_>, extent: Extent) -> Result<Plan, CheckCondition> {
 
 #[inline]
 fn write(unit: Unit<'_>, extent: Extent, fua: bool) -> Result<Plan, CheckCondition> {
-    Ok(match extent.within(unit.lu, unit.lu.limits().transfer_bytes_max)? {
+    Ok(match extent.within(unit.lu, unit.lu.transfer_bytes_max())? {
         Some(range) => Plan::block(BlockOp::Write { range, fua }, range.len, 0),
         None => Plan::done(),
     })

@@ -20,7 +20,7 @@ fn verify(cdb: &Cdb, unit: Unit<'_>, extent: Extent) -> Result<Plan, CheckCondit
         0b11 => Some(Comparand::OneBlock),
         _ => return Err(CheckCondition::invalid_field(1, Some(BYTE_CHECK_HIGH_BIT))),
     };
-    let Some(range) = extent.within(unit.lu, unit.lu.limits().transfer_bytes_max)? else {
+    let Some(range) = extent.within(unit.lu, unit.lu.transfer_bytes_max())? else {
         return Ok(Plan::done());
     };
     Ok(match comparand {
@@ -37,7 +37,7 @@ fn verify(cdb: &Cdb, unit: Unit<'_>, extent: Extent) -> Result<Plan, CheckCondit
 /// Plans WRITE AND VERIFY. BYTCHK is 00b or 01b, because the command table rejects its high bit.
 fn write_and_verify(cdb: &Cdb, unit: Unit<'_>, extent: Extent) -> Result<Plan, CheckCondition> {
     let compare = byte_check(cdb) != 0;
-    Ok(match extent.within(unit.lu, unit.lu.limits().transfer_bytes_max)? {
+    Ok(match extent.within(unit.lu, unit.lu.transfer_bytes_max())? {
         Some(range) => Plan::block(BlockOp::WriteVerify { range, compare }, range.len, 0),
         None => Plan::done(),
     })

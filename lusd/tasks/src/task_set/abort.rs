@@ -102,6 +102,7 @@ impl Tasks {
         for tag in self.table.select(|_, _| true) {
             let Some((task, state)) = self.table.get(tag) else { continue };
             let end = match state {
+                State::Waiting(..) if let Err(end) = self.slot(task) => Some(end),
                 State::Waiting(..) => self
                     .lost_access(task)
                     .map(End::from)

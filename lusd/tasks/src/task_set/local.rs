@@ -3,7 +3,6 @@
 use std::mem::{replace, take};
 
 use bytes::Bytes;
-use lusd_block::barrier::Denial;
 use lusd_block::reserve::is_query;
 use lusd_block::shard::inbox::Outcome;
 use lusd_block::shard::operations::Started;
@@ -115,7 +114,7 @@ impl Tasks {
         request: Option<ReserveRequest>,
         cx: &mut TaskContext<'_, impl Transport>,
     ) -> Result<State, Halt> {
-        let slot = self.luns.get_mapped(task.lun, &task.unit).ok_or(Denial::Unmapped)?;
+        let slot = self.luns.get_mapped(task.lun, &task.unit).ok_or_else(|| self.end_without_slot(task))?;
         let changes = !request.as_ref().is_some_and(is_query);
         if changes && task.stamp.may_wait && !cx.has_expired(&task.stamp) {
             // The time in the LU's queue of requests has its own limit.
@@ -148,7 +147,7 @@ impl Tasks {
         }
         self.qos.record_use(task.lun);
         self.order.check(task, &self.table)?;
-        let slot = self.luns.get_mapped(task.lun, &task.unit).ok_or(Denial::Unmapped)?;
+        let slot = self.luns.get_mapped(task.lun, &task.unit).ok_or_else(|| self.end_without_slot(task))?;
         let op = block_op_mut(&mut task.plan);
         let (offset, kind, writes) =
             (op.ranges().first().map_or(0, |range| range.offset), Kind::of(op), op.modifies());

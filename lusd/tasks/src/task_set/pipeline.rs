@@ -255,7 +255,19 @@ impl Tasks {
     /// Returns the task's entry in the LUN table.
     #[inline]
     pub(super) fn slot(&self, task: &Task) -> Result<&Slot, End> {
-        self.luns.get_mapped(task.lun, &task.unit).ok_or_else(|| Denial::Unmapped.into())
+        self.luns.get_mapped(task.lun, &task.unit).ok_or_else(|| self.end_without_slot(task))
+    }
+
+    /// Returns the end of a task whose `Unit` is no longer in the LUN table. If the LUN still leads to the same LU, the
+    /// daemon has only replaced that LU's state, and the host must repeat the command.
+    #[cold]
+    pub(super) fn end_without_slot(&self, task: &Task) -> End {
+        if self.is_mapped(task) { Refusal::Moved.into() } else { Denial::Unmapped.into() }
+    }
+
+    /// Returns true if the task's LUN still leads to its LU.
+    pub(super) fn is_mapped(&self, task: &Task) -> bool {
+        self.luns.get(task.lun).is_some_and(|slot| slot.unit.id == task.unit.id)
     }
 
     /// Fails if a barrier has ended a task that has not started. A command that changes nothing may count as newer than

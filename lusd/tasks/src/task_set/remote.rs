@@ -207,6 +207,7 @@ impl Tasks {
         // A cancelled command has been finished or dropped by the owner, or the owner is dead. Its result does not matter.
         let cancelled = attempt.cancel.is_cancelled().then(|| match attempt.fault.get() {
             None => End::Silent,
+            Some(Fault::LogicalUnitNotSupported) if self.is_mapped(&task) => Refusal::Moved.into(),
             // These errors would say that nothing has changed. The host gets them when it repeats the command.
             Some(Fault::LogicalUnitNotSupported | Fault::WriteProtected | Fault::OutOfService)
                 if task.may_change() =>
