@@ -150,6 +150,8 @@ pub struct Connection {
     /// completed yet.
     pending_requests: SmallVec<[u32; 4]>,
     deferred: Vec<command::DeferredResponse>,
+    /// The LUN and the sense data of the deferred responses that were dropped, until the SCSI layer takes them.
+    dropped_sense: VecDeque<(u64, Box<[u8]>)>,
     text: text::TextState,
     diagnostics: incidents::Diagnostics,
     timers: Timers,
@@ -193,6 +195,7 @@ impl Connection {
             next_target_transfer_tag: 0,
             pending_requests: SmallVec::new(),
             deferred: Vec::new(),
+            dropped_sense: VecDeque::new(),
             diagnostics: incidents::Diagnostics::default(),
             text: text::TextState::default(),
             timers: Timers::new(now, now + config.login_timeout),

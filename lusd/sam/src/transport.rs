@@ -92,6 +92,11 @@ pub trait Transport {
     /// Drops the responses that wait for unsolicited data, for the commands that another connection has aborted.
     fn abort_deferred_responses(&mut self, _is_aborted: impl Fn(TaskInfo) -> bool) {}
 
+    /// Removes and returns the LUN and the sense data of a response that was dropped while it waited for unsolicited data.
+    fn take_dropped_sense(&mut self) -> Option<(u64, Box<[u8]>)> {
+        None
+    }
+
     /// Returns true while a response waits for its command's unsolicited data.
     fn has_deferred_responses(&self) -> bool {
         false

@@ -220,6 +220,8 @@ struct Queue {
     pending: Pending,
     /// The kinds that the LU's next owner has got, unless they were raised again since.
     handed_over: Pending,
+    /// The pending kinds that an aborted command has returned. The LU's owner no longer has them.
+    restored: Pending,
     /// True until the nexus gets its initial POWER ON, or the reset that has replaced it.
     is_unused: bool,
 }
@@ -252,6 +254,7 @@ impl NexusAttentions {
             absorbed: log.generation.load(Ordering::Acquire),
             pending,
             handed_over: Pending::default(),
+            restored: Pending::default(),
             is_unused: first == Some(UnitAttention::PowerOn),
         };
         let nexus_attentions =
@@ -264,6 +267,16 @@ impl NexusAttentions {
     pub(crate) fn establish(&self, attention: UnitAttention) {
         let mut queue = lock(&self.queue);
         queue.add(attention);
+        self.publish(&queue);
+    }
+
+    /// Implements [`crate::NexusLu::restore`].
+    pub(crate) fn restore(&self, attention: UnitAttention) {
+        let mut queue = lock(&self.queue);
+        queue.add(attention);
+        // A pending reset of higher precedence stands for this one.
+        let resets = if attention.is_reset() { Pending::RESETS } else { 0 };
+        queue.restored.0 |= queue.pending.0 & (resets | 1 << attention as u16);
         self.publish(&queue);
     }
 
@@ -346,9 +359,10 @@ impl NexusAttentions {
         let latest = lock(&log.latest);
         let mut queue = lock(&self.queue);
         queue.absorb(&latest, log.generation.load(Ordering::Acquire));
-        queue.pending.0 &= OF_PATH | 1 << UnitAttention::PowerOn as u16;
+        let reported = OF_PATH | queue.restored.0;
+        queue.pending.0 &= reported | 1 << UnitAttention::PowerOn as u16;
         self.publish(&queue);
-        queue.pending.0 & OF_PATH != 0
+        queue.pending.0 & reported != 0
     }
 
     /// Removes and returns the next unit attention to report. Costs two atomic loads if none is pending.
@@ -401,6 +415,7 @@ impl NexusAttentions {
         let attention = choose(queue.pending);
         if let Some(attention) = attention {
             queue.pending.remove(attention);
+            queue.restored.0 &= queue.pending.0;
             queue.is_unused &= !attention.is_reset();
         }
         self.publish(&queue);

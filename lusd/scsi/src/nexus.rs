@@ -84,6 +84,12 @@ impl NexusLu {
         self.handle.0.attentions.establish(attention);
     }
 
+    /// Makes a unit attention pending again, because the response that carried it was dropped. This daemon reports it,
+    /// even if another daemon owns the LU.
+    pub fn restore(&self, attention: UnitAttention) {
+        self.attentions().restore(attention);
+    }
+
     /// Performs an I_T NEXUS RESET (SAM-5 6.3.4). Releases the nexus's SPC-2 reservation and raises I_T NEXUS LOSS
     /// OCCURRED. Registrations and persistent reservations stay.
     pub fn reset(&self) {
@@ -109,8 +115,8 @@ impl NexusLu {
     }
 
     /// Discards the pending unit attentions that the LU's owner reports, because that is another daemon. Returns true if
-    /// this daemon must report one itself: a reset, REPORTED LUNS DATA HAS CHANGED or ASYMMETRIC ACCESS STATE
-    /// CHANGED. POWER ON stays pending for [`NexusLu::take_power_on`].
+    /// this daemon must report one itself: a reset, REPORTED LUNS DATA HAS CHANGED, ASYMMETRIC ACCESS STATE
+    /// CHANGED, or a [restored](NexusLu::restore) one. POWER ON stays pending for [`NexusLu::take_power_on`].
     #[inline]
     pub fn keep_path_attentions(&self, lu: &crate::LogicalUnit) -> bool {
         !self.attentions().is_quiet(&lu.attentions) && self.attentions().keep_for_path(&lu.attentions)

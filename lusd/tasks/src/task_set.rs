@@ -18,6 +18,7 @@
 //! asserts this.
 
 mod abort;
+mod attention;
 mod buffers;
 mod context;
 mod end;
@@ -141,7 +142,10 @@ impl Tasks {
             Event::Command(ref command) => return Ok(self.command(command, cx)),
             Event::DataOut { tag, data } => self.data_out(tag, data, cx),
             Event::DataOutFailed { tag, condition } => self.data_out_failed(tag, condition, cx),
-            Event::TaskManagement(request) => self.task_management(&request, cx),
+            Event::TaskManagement(request) => {
+                self.task_management(&request, cx);
+                self.restore_dropped_attentions(cx.proto);
+            }
             Event::Logout(others) => {
                 self.management.await_logout(others);
                 self.abort_tasks(|_| true, None, cx);

@@ -178,6 +178,9 @@ impl Connection {
         while let Some(index) = self.deferred.iter().position(&is_aborted) {
             let response = self.deferred.remove(index);
             self.leave_window(&response.task);
+            if !response.sense.is_empty() {
+                self.dropped_sense.push_back((response.task.lun, response.sense));
+            }
         }
     }
 

@@ -97,6 +97,10 @@ impl Transport for Connection {
             || self.session.tasks.get(tag).is_some_and(|task| task.awaits_unsolicited)
     }
 
+    fn take_dropped_sense(&mut self) -> Option<(u64, Box<[u8]>)> {
+        self.dropped_sense.pop_front()
+    }
+
     fn abort_deferred_responses(&mut self, is_aborted: impl Fn(TaskInfo) -> bool) {
         self.drop_deferred_responses(|it| is_aborted(crate::session::tasks::info(it.tag, &it.task)));
     }

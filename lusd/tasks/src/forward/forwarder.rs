@@ -29,7 +29,7 @@ use tokio::task::JoinSet;
 use super::peer_session::{OpenPeerSession, PeerLogin, PeerSession, Reply};
 use super::role::RoleAttempts;
 use super::router::SharedRouter;
-use super::wire::{ForwardHeader, NOT_HERE, NOT_WRITER, UNCONFIRMED, is_copy_isid, is_returned, take_report};
+use super::wire::{ForwardHeader, is_attention, NOT_HERE, NOT_WRITER, UNCONFIRMED, is_copy_isid, is_returned, take_report};
 use crate::controller::Controller;
 use crate::registry::PortEpoch;
 
@@ -612,19 +612,23 @@ fn note(header: ForwardHeader) -> Box<lusd_sam::Note> {
     Box::new(header.to_note())
 }
 
-/// Waits for the reply to a submitted command. If the command is cancelled first, aborts it and returns `None`.
+/// Waits for the reply to a submitted command. If the command is cancelled first, aborts it and returns `None`, unless
+/// the owner has responded with a unit attention, which must not get lost.
 async fn reply_or_abort(
     session: &dyn PeerSession,
-    (id, replied): (u64, oneshot::Receiver<Reply>),
+    (id, mut replied): (u64, oneshot::Receiver<Reply>),
     lun: u64,
     cancel: &CancelToken,
 ) -> Option<Reply> {
     tokio::select! {
         biased;
-        reply = replied => Some(reply.unwrap_or(Reply::Lost)),
+        reply = &mut replied => Some(reply.unwrap_or(Reply::Lost)),
         () = cancel.wait_cancelled() => {
             session.abort(id, lun).await;
-            None
+            replied.try_recv().ok().filter(|reply| {
+                // REQUEST SENSE has the attention in its data.
+                matches!(reply, Reply::Response(answer) if is_attention(&answer.sense) || is_attention(&answer.data))
+            })
         }
     }
 }

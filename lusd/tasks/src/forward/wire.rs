@@ -55,6 +55,11 @@ pub(crate) fn is_copy_isid(isid: [u8; 6]) -> bool {
     isid[0] == RESERVED_TYPE
 }
 
+/// Returns true if `sense` reports a unit attention.
+pub(crate) fn is_attention(sense: &[u8]) -> bool {
+    SenseData::new(sense).is_some_and(|sense| sense.has_key(SenseKey::UnitAttention))
+}
+
 /// Metadata sent with each forwarded command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ForwardHeader {

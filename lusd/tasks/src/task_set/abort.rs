@@ -44,6 +44,7 @@ impl Tasks {
             }
             // A deferred response could follow that of the abort.
             (State::Held(held), _) if !held.0.is_fenced() || cx.proto.would_defer_response(tag) => {
+                self.restore_attention(&task, &held.1, cx.proto);
                 self.end(task, End::Silent, cx)
             }
             // A host acknowledges nothing after its logout request, so a fenced response is sent at once.

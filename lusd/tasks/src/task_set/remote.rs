@@ -16,15 +16,15 @@ use lusd_block::stale::{Proof, is_older};
 use lusd_sam::{Command, CommandResult, TaskAttribute, Transport};
 use lusd_scsi::{Fault, Lun, SenseData, SenseKey, Status, UnitAttention, opcode};
 
+use super::attention::sense_of;
 use super::context::TaskContext;
 use super::event::Lost;
-use super::response_fence::is_attention;
 use super::state::Tasks;
 use super::task::{Attempt, End, Halt, State, Task, Wait};
 use crate::forward::copy::RemoteLu;
 use crate::forward::forwarder::{ForwardedCommand, Forwarder, OWNER_LOOKUP_TIMEOUT, is_remote};
 use crate::forward::peer_session::PeerLogin;
-use crate::forward::wire::{MOVED, UNCONFIRMED, is_returned, new_copy_isid, take_report};
+use crate::forward::wire::{MOVED, UNCONFIRMED, is_attention, is_returned, new_copy_isid, take_report};
 use crate::refusal::Refusal;
 
 impl Tasks {
@@ -204,7 +204,8 @@ impl Tasks {
             report.last_reset > 0 && report.last_reset == task.unit.barriers.report().last_reset
         });
         let attempt = task.attempt.as_ref().expect("the task was forwarded");
-        // A cancelled command has been finished or dropped by the owner, or the owner is dead. Its result does not matter.
+        // A cancelled command has been finished or dropped by the owner, or the owner is dead. Of its result, only a
+        // unit attention matters.
         let cancelled = attempt.cancel.is_cancelled().then(|| match attempt.fault.get() {
             None => End::Silent,
             Some(Fault::LogicalUnitNotSupported) if self.is_mapped(&task) => Refusal::Moved.into(),
@@ -220,7 +221,14 @@ impl Tasks {
             self.confirm_view();
         }
         let next = match outcome {
-            _ if let Some(end) = cancelled => Err(end),
+            outcome if let Some(end) = cancelled => {
+                if let ForwardOutcome::Response(answer) = outcome
+                    && !self.is_duplicate_attention(&task, &answer, knows_reset, cx)
+                {
+                    self.restore_attention(&task, &End::Relayed(answer), cx.proto);
+                }
+                Err(end)
+            }
             ForwardOutcome::Lost => return Err(Lost),
             ForwardOutcome::Response(answer)
                 if !self.nexus.profile().has_unit_attentions && is_attention(&answer.sense) =>
@@ -285,8 +293,7 @@ impl Tasks {
     ) -> bool {
         let Ok(slot) = self.slot(task) else { return false };
         let is_good = answer.status == Status::Good as u8;
-        let is_in_data = is_good && opcode::is_request_sense(&task.cdb);
-        let attention = SenseData::new(if is_in_data { &answer.data } else { &answer.sense })
+        let attention = SenseData::new(sense_of(&task.cdb, answer))
             .filter(|sense| sense.has_key(SenseKey::UnitAttention));
         let is_first = (is_good || attention.is_some()) && slot.nexus.take_power_on(&task.unit.scsi);
         let is = |kind: UnitAttention| attention.is_some_and(|sense| sense.has_code(kind.code()));

@@ -6,17 +6,14 @@ use std::rc::Rc;
 use bytes::Bytes;
 use lusd_block::shard::inbox::ForwardOutcome;
 use lusd_sam::{CommandResult, DataOut, Transport};
-use lusd_scsi::{SenseData, SenseKey, Status, opcode};
+use lusd_scsi::{SenseKey, Status, opcode};
 
 use super::context::TaskContext;
 use super::state::Tasks;
 use super::task::{End, Intake, State, Task};
+use crate::forward::wire::is_attention;
 use crate::session::Session;
 use crate::session::response_order::Ticket;
-
-pub(super) fn is_attention(sense: &[u8]) -> bool {
-    SenseData::new(sense).is_some_and(|it| it.has_key(SenseKey::UnitAttention))
-}
 
 /// Returns true for every unit attention and every change of a reservation. RFC 7143 4.2.2.3.4 requires a fence for those
 /// that report aborted tasks.

@@ -223,6 +223,7 @@ impl Tasks {
     pub(super) fn complete_management(&mut self, proto: &mut impl Transport) {
         if !self.management.is_idle() {
             self.management.complete(&mut self.table, &mut self.luns, self.nexus.membership(), proto);
+            self.restore_dropped_attentions(proto);
         }
     }
 
@@ -249,6 +250,7 @@ impl Tasks {
             }
         }
         self.complete_management(cx.proto);
+        self.restore_dropped_attentions(cx.proto);
     }
 
     /// Aborts this connection's tasks for a task management function that another connection of the session received.
