@@ -205,7 +205,7 @@ pub struct Job<'a> {
     pub epoch: LuEpoch,
     /// The task's timestamps, and the counter values from its arrival that reveal a later reset or abort.
     pub entry: TaskStamp,
-    /// How long after its arrival the task may still begin to modify data.
+    /// How long after its arrival a task that [may not wait](TaskStamp::may_wait) may still begin to modify data.
     pub stall_bound: Duration,
     /// Set when the job's task is aborted.
     pub stop: &'a Cell<bool>,
@@ -220,7 +220,8 @@ impl Job<'_> {
         if self.stop.get() || self.entry.is_aborted(self.unit) {
             return Err(Failure::Aborted);
         }
-        if clock::since(self.entry.timeout_start) > self.stall_bound {
+        // The job's blocks are locked, so a late step cannot overwrite newer data. Only an old forwarder sets a limit.
+        if !self.entry.may_wait && clock::since(self.entry.timeout_start) > self.stall_bound {
             return Err(Failure::Late);
         }
         Ok(())
@@ -236,8 +237,7 @@ impl Job<'_> {
         Ok(self.steps.perform(self.unit, self.epoch, Primitive::Write { offset, data }).await?)
     }
 
-    /// Waits for exclusive access to the range of `permit`. Fails if meanwhile the task is aborted, or becomes so old
-    /// that its initiator may have timed it out.
+    /// Waits for exclusive access to the range of `permit`. Fails if meanwhile the task is aborted.
     ///
     /// # Errors
     /// See [`Job::check`].
@@ -345,13 +345,13 @@ mod tests {
     }
 
     #[test]
-    fn multi_step_write_changes_nothing_after_an_lu_reset_or_a_wait_beyond_the_stall_bound() {
+    fn multi_step_write_changes_nothing_after_an_lu_reset_or_the_time_limit_of_an_old_forwarder() {
         let unit = unit();
         let ended = now();
         unit.reset(lusd_scsi::UnitAttention::DeviceReset);
         let timeout_start = Instant::now() - Duration::from_secs(4);
         let arrival = Arrival { barriers: unit.barriers.last(), ..now().arrival };
-        let late = TaskStamp { timeout_start, arrival, ..now() };
+        let late = TaskStamp { timeout_start, arrival, may_wait: false, ..now() };
         for (entry, failure) in [(late, Failure::Late), (ended, Failure::Aborted)] {
             for op in [BlockOp::CompareAndWrite(AT), BlockOp::OrWrite(AT), BlockOp::WriteAtomic(AT)] {
                 let data: &[u8] =

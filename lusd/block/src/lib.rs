@@ -8,6 +8,7 @@
 //! [`shard::Incoming`]. The crate depends on no transport protocol and not on librbd.
 #![forbid(unsafe_code)]
 
+pub mod admission;
 pub mod backend;
 pub mod barrier;
 pub mod cancel;

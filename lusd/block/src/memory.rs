@@ -1,26 +1,12 @@
-//! Limits the memory used by command data buffers, per connection and per daemon.
+//! Accounts for the memory of command data buffers, per connection and per daemon. [`admission`](crate::admission) has
+//! the limits.
 //!
-//! Memory is charged before data is received or read, and released when its last byte has been written or sent.
-//! Immediate and unsolicited data must be charged as soon as the command arrives. Data solicited by R2T and read
-//! buffers can wait, so they have a lower limit. The unsolicited data of writes that wait for their buffer is the
-//! *backlog*. It has limits of its own, so that a deep queue takes nothing from the commands that can run.
+//! Memory is charged before data is received or read, and released when its last byte has been written or sent. Usage is
+//! counted per Ceph pool. Memory held by a slow operation is set aside: it still counts against the daemon, but no longer
+//! against its connection and pool.
 //!
-//! Usage is accounted per Ceph pool, because an unresponsive pool may hold on to its buffers for hours. The limits are:
-//! - Each pool, across the daemon: `DEFERRABLE_RATIO` or `IMMEDIATE_RATIO` times the memory that remains free. However
-//!   many pools hang, some memory is left for the next one.
-//! - Each pool, per connection: `lus_connection_memory`. A hung pool takes nothing from the host's LUs in other pools.
-//! - The backlog: `lus_connection_memory` again, and across the daemon `BACKLOG_EIGHTHS` of what its pool could get.
-//! - Each unresponsive LU: half of the daemon's limit, a quarter of the connection's, and no access to the reserve.
-//!   Other LUs in its pool keep working.
-//! - An LU that is unresponsive or [stalled](crate::forward_progress) keeps backlog only while its pool stays an eighth
-//!   below the limits for backlog and for buffers. The pool's other LUs thus find memory, and displace that backlog.
-//!
-//! Memory held by a slow operation is set aside: it still counts against the daemon, but no longer against its pool.
-//!
-//! Three rules prevent deadlock. A connection stops reading only if none of its commands is waiting for Data-Out and
-//! all of its LUs are in one pool. If all of a pool's memory is held by commands that need more, the pool's reserve
-//! lets them complete one at a time. A command that gets no memory within two thirds of `STALL_BOUND` (3 s) fails with
-//! BUSY and its data is discarded, so that the commands behind it are read before they are too old to execute.
+//! If all of a pool's memory is held by commands that need more, or that wait for an older command, the pool's reserve
+//! lets the oldest ones complete one at a time.
 
 use std::cell::{Ref, RefCell};
 use std::collections::HashMap;
@@ -33,31 +19,15 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
+use crate::admission::{Disk, Need, Usage, Verdict, decide};
+
 /// Size in bytes of the buffer reserve that is kept for each Ceph pool to prevent deadlock. Enough for the largest
 /// command: its data plus an equal buffer for verification.
 pub const RESERVE_BYTES: usize = 2 * lusd_scsi::MAX_TRANSFER_BYTES as usize;
 
-/// For allocations that can wait (read buffers and R2T data), the LUs of one Ceph pool may use at most this multiple of
-/// the buffer memory that remains free. A single pool thus gets three quarters of the daemon's budget.
-const DEFERRABLE_RATIO: usize = 3;
-/// A Ceph pool's limit for allocations that can wait, in eighths of the buffer memory that other pools leave.
-const DEFERRABLE_EIGHTHS: usize = 8 * DEFERRABLE_RATIO / (DEFERRABLE_RATIO + 1);
-/// For allocations that cannot wait (immediate and unsolicited data), the LUs of one Ceph pool may use at most this
-/// multiple of the buffer memory that remains free. A single pool thus gets seven eighths of the daemon's budget.
-const IMMEDIATE_RATIO: usize = 7;
-/// A Ceph pool's backlog may take this many eighths of the memory that other pools leave. Buffers may take six, so the
-/// backlog can always drain.
-const BACKLOG_EIGHTHS: usize = 5;
-
 /// A memory shortage is reported once this many consecutive checks, one per second, have found failed allocations.
 /// Anything shorter is a burst, or a hung Ceph pool whose LUs are not yet marked unresponsive.
 const SHORTAGE_CHECKS: u32 = 5;
-
-/// Returns how much of a connection's memory `limit` may be used by allocations that can wait (read buffers and R2T
-/// data).
-const fn deferrable_limit(limit: usize) -> usize {
-    limit / 4 * 3
-}
 
 /// The daemon's budget for data buffers. All sizes are in bytes.
 #[derive(Debug)]
@@ -75,13 +45,13 @@ pub struct DataMemory {
 /// ID of the Ceph pool that stores an LU's data, or `None` for a `ram:` or `null:` LU.
 pub type PoolId = Option<i64>;
 
+/// The bytes in use, indexed by [`Account`].
+type Counters = [AtomicUsize; 3];
+
 /// Buffer usage of all LUs in one Ceph pool.
 #[derive(Debug, Default)]
 struct PoolMemory {
-    /// Bytes in use, excluding the buffers of slow operations, which count only against the daemon's budget.
-    used: AtomicUsize,
-    /// The part of `used` that is backlog.
-    backlog: AtomicUsize,
+    used: Counters,
     reserve_taken: AtomicBool,
     waiting: AtomicUsize,
     freed: Notify,
@@ -135,14 +105,6 @@ impl DataMemory {
         pools.entry(pool).or_default().clone()
     }
 
-    /// Returns true if, after allocating `bytes`, the buffer usage of the Ceph pool `pool` would be at most `times`
-    /// times the daemon's remaining free memory.
-    #[inline]
-    fn may_have(&self, pool: &PoolMemory, bytes: usize, times: usize) -> bool {
-        let free = self.limit.saturating_sub(self.used()).saturating_sub(bytes);
-        pool.used.load(SeqCst).saturating_add(bytes) <= free.saturating_mul(times)
-    }
-
     fn take(counter: &AtomicUsize, limit: usize, bytes: usize) -> bool {
         // Use compare-and-swap rather than add-then-undo. A transient overshoot would make the allocations of other
         // connections fail, and close their command windows.
@@ -185,25 +147,22 @@ impl ConnectionMemory {
     fn add(&self, pool: PoolId) -> usize {
         let (daemon, limit) = (self.daemon.clone(), self.limit);
         let pool_memory = daemon.pool(pool);
-        let share = Share {
-            daemon,
-            pool: pool_memory,
-            limit,
-            used: AtomicUsize::new(0),
-            aside: AtomicUsize::new(0),
-            backlog: AtomicUsize::new(0),
-            refused: AtomicBool::new(false),
-        };
+        let share =
+            Share { daemon, pool: pool_memory, limit, used: Counters::default(), refused: false.into() };
         let mut shares = self.shares.borrow_mut();
         shares.push((pool, Arc::new(share)));
         shares.len() - 1
     }
 
-    /// Returns true if the command window should be closed, because every Ceph pool that the connection uses is over
-    /// its memory limit for allocations that can wait (read buffers and R2T data).
+    /// Returns true if the command window should be closed: in every Ceph pool that the connection uses, it has a deep
+    /// queue of writes, and there is no memory left for their buffers.
     pub fn is_tight(&self) -> bool {
         let shares = self.shares.borrow();
-        !shares.is_empty() && shares.iter().all(|(_, share)| share.is_tight())
+        !shares.is_empty()
+            && shares
+                .iter()
+                .map(|(_, share)| share.usage())
+                .all(|usage| usage.has_deep_queue() && usage.is_tight())
     }
 
     /// Waits until buffer memory is released in a Ceph pool for which an allocation of this connection failed, or until
@@ -233,120 +192,86 @@ pub struct Share {
     daemon: Arc<DataMemory>,
     pool: Arc<PoolMemory>,
     limit: usize,
-    used: AtomicUsize,
-    /// Bytes held by slow operations. These are not included in `used`, and do not count against the Ceph pool's limit.
-    aside: AtomicUsize,
-    /// Bytes of backlog. These are not included in `used`.
-    backlog: AtomicUsize,
+    used: Counters,
     /// Set when a buffer allocation fails for this connection and Ceph pool.
     refused: AtomicBool,
 }
 
 impl Share {
-    /// Reserves `bytes` of buffer memory for data that cannot wait (immediate or unsolicited data). Returns `None` if
-    /// that would exceed a limit.
+    /// Returns the present usage. Other shards may change it at any time, so a pool can exceed a limit by one command for
+    /// each shard.
+    #[inline(always)]
+    pub fn usage(&self) -> Usage {
+        let load = |counters: &Counters, account: Account| counters[account as usize].load(SeqCst);
+        let (buffers, backlog) =
+            (load(&self.pool.used, Account::Buffer), load(&self.pool.used, Account::Backlog));
+        Usage {
+            connection_limit: self.limit,
+            connection_buffers: load(&self.used, Account::Buffer),
+            connection_backlog: load(&self.used, Account::Backlog),
+            available: (self.daemon.limit + buffers + backlog).saturating_sub(self.daemon.used()),
+            buffers,
+            backlog,
+            hung: load(&self.pool.used, Account::Aside),
+        }
+    }
+
+    /// Reserves a buffer of `bytes` for a ready disk, if [`decide`] grants it.
+    #[inline]
     pub fn try_charge(self: &Arc<Self>, bytes: usize) -> Option<Charge> {
-        self.try_charge_to(Account::Buffer, bytes, self.limit, IMMEDIATE_RATIO)
+        self.charge(Need::Buffer { bytes, held: 0 }, Disk::Ready).ok()
     }
 
-    /// Reserves `bytes` of buffer memory for a read or R2T data, which can wait. Returns `None` if less than a quarter
-    /// of the connection's limit, or of the memory available to the Ceph pool, would remain free.
-    pub fn try_charge_deferrable(self: &Arc<Self>, bytes: usize) -> Option<Charge> {
-        self.try_charge_to(Account::Buffer, bytes, deferrable_limit(self.limit), DEFERRABLE_RATIO)
-    }
-
-    /// Reserves `bytes` of buffer memory for an LU whose RADOS I/O hangs, under stricter limits that leave memory for
-    /// other LUs.
-    #[cold]
-    pub fn try_charge_unresponsive(self: &Arc<Self>, bytes: usize) -> Option<Charge> {
-        self.try_charge_to(Account::Buffer, bytes, self.unresponsive_limit(bytes)?, DEFERRABLE_RATIO)
-    }
-
-    /// Returns the connection's limit for an unresponsive LU, unless the daemon cannot spare `bytes` for one.
-    fn unresponsive_limit(&self, bytes: usize) -> Option<usize> {
-        if self.daemon.used().saturating_add(bytes) > self.daemon.limit / 2 {
-            self.refused.store(true, SeqCst);
-            return None;
-        }
-        Some(self.limit / 4)
-    }
-
-    /// Reserves `bytes` for the unsolicited data of a write that waits for its buffer. For an unresponsive LU, backlog
-    /// and buffers share one limit.
-    #[cold]
-    pub fn try_charge_backlog(self: &Arc<Self>, bytes: usize, is_unresponsive: bool) -> Option<Charge> {
-        if bytes == 0 {
-            return Some(Charge { share: self.clone(), bytes, reserve: false, account: Account::Backlog });
-        }
-        let limit = if is_unresponsive {
-            self.unresponsive_limit(bytes)?.saturating_sub(self.used.load(SeqCst))
-        } else {
-            self.limit
+    /// Reserves the memory for `need`, if [`decide`] grants it.
+    ///
+    /// # Errors
+    /// Any other verdict.
+    ///
+    /// # Panics
+    /// If `need` is not for memory.
+    #[inline(always)]
+    pub fn charge(self: &Arc<Self>, need: Need, disk: Disk) -> Result<Charge, Verdict> {
+        let (account, bytes) = match need {
+            Need::Buffer { bytes, .. } => (Account::Buffer, bytes),
+            Need::Backlog { bytes, .. } => (Account::Backlog, bytes),
+            Need::Slot { .. } => unreachable!("a place in the command window is not memory"),
         };
-        if self.pool.backlog.load(SeqCst).saturating_add(bytes) > self.available() / 8 * BACKLOG_EIGHTHS {
-            self.refused.store(true, SeqCst);
+        let usage = self.usage();
+        let verdict = if bytes == 0 { Verdict::Grant } else { decide(need, disk, &usage) };
+        if verdict != Verdict::Grant
+            || bytes > 0 && !DataMemory::take(&self.daemon.used, self.daemon.limit, bytes)
+        {
+            return Err(self.deny(need, disk, usage));
+        }
+        self.count(account, bytes);
+        Ok(Charge { share: self.clone(), bytes, reserve: false, account })
+    }
+
+    /// Records a request that got no memory, and returns its verdict.
+    #[cold]
+    fn deny(&self, need: Need, disk: Disk, usage: Usage) -> Verdict {
+        self.refused.store(true, SeqCst);
+        // Neither a connection's own limit nor the wait of a slow disk for a buffer is a shortage of the daemon.
+        let counts = disk == Disk::Ready || matches!(need, Need::Backlog { .. });
+        if counts
+            && decide(need, Disk::Ready, &Usage { connection_limit: usize::MAX, ..usage }) != Verdict::Grant
+        {
             self.daemon.refused.store(true, SeqCst);
-            return None;
         }
-        let charge = self.try_charge_to(Account::Backlog, bytes, limit, IMMEDIATE_RATIO)?;
-        self.pool.backlog.fetch_add(bytes, SeqCst);
-        Some(charge)
+        // Another shard may have taken the last memory since the usage was read.
+        decide(need, disk, &Usage { available: 0, ..usage })
     }
 
-    /// Returns the memory that other Ceph pools leave.
-    fn available(&self) -> usize {
-        (self.daemon.limit + self.pool.used.load(SeqCst)).saturating_sub(self.daemon.used())
+    #[inline(always)]
+    fn count(&self, account: Account, bytes: usize) {
+        self.used[account as usize].fetch_add(bytes, SeqCst);
+        self.pool.used[account as usize].fetch_add(bytes, SeqCst);
     }
 
-    /// Returns true if, with `bytes` more backlog, the Ceph pool stays an eighth below its limits for backlog and for
-    /// allocations that can wait.
-    #[cold]
-    pub fn leaves_headroom(&self, bytes: usize) -> bool {
-        let eighth = self.available() / 8;
-        self.pool.backlog.load(SeqCst).saturating_add(bytes) <= eighth * (BACKLOG_EIGHTHS - 1)
-            && self.pool.used.load(SeqCst).saturating_add(bytes) <= eighth * (DEFERRABLE_EIGHTHS - 1)
-    }
-
-    /// Returns true if a buffer fits into the eighth that the backlog must leave. Other pools may have grown since the
-    /// backlog was admitted, and it would then prevent its own drain.
-    #[cold]
-    pub fn fits_beside_backlog(&self, bytes: usize) -> bool {
-        let buffers = self.pool.used.load(SeqCst).saturating_sub(self.pool.backlog.load(SeqCst));
-        buffers.saturating_add(bytes) <= self.available() / 8
-    }
-
-    #[inline]
-    fn counter(&self, account: Account) -> &AtomicUsize {
-        match account {
-            Account::Buffer => &self.used,
-            Account::Backlog => &self.backlog,
-            Account::Aside => &self.aside,
-        }
-    }
-
-    #[inline]
-    fn try_charge_to(
-        self: &Arc<Self>,
-        account: Account,
-        bytes: usize,
-        limit: usize,
-        times: usize,
-    ) -> Option<Charge> {
-        if !DataMemory::take(self.counter(account), limit, bytes) {
-            self.refused.store(true, SeqCst);
-            return None;
-        }
-        let daemon = &self.daemon;
-        let may_have = daemon.may_have(&self.pool, bytes, times)
-            || account == Account::Buffer && self.fits_beside_backlog(bytes);
-        if !may_have || !DataMemory::take(&daemon.used, daemon.limit, bytes) {
-            self.counter(account).fetch_sub(bytes, SeqCst);
-            self.refused.store(true, SeqCst);
-            daemon.refused.store(true, SeqCst);
-            return None;
-        }
-        self.pool.used.fetch_add(bytes, SeqCst);
-        Some(Charge { share: self.clone(), bytes, reserve: false, account })
+    #[inline(always)]
+    fn uncount(&self, account: Account, bytes: usize) {
+        self.used[account as usize].fetch_sub(bytes, SeqCst);
+        self.pool.used[account as usize].fetch_sub(bytes, SeqCst);
     }
 
     /// Takes `bytes`, at most [`RESERVE_BYTES`], from the emergency buffer memory that is kept for each Ceph pool to
@@ -357,21 +282,16 @@ impl Share {
         if self.pool.reserve_taken.swap(true, SeqCst) {
             return None;
         }
-        for used in [&self.used, &self.pool.used, &self.daemon.used] {
-            used.fetch_add(bytes, SeqCst);
-        }
+        self.daemon.used.fetch_add(bytes, SeqCst);
+        self.count(Account::Buffer, bytes);
         Some(Charge { share: self.clone(), bytes, reserve: true, account: Account::Buffer })
     }
 
-    /// Returns true if the Ceph pool is over the daemon's limit for allocations that can wait.
-    pub fn is_tight(&self) -> bool {
-        !self.daemon.may_have(&self.pool, 0, DEFERRABLE_RATIO)
-    }
-
     /// Returns true if the connection has used over a quarter of its limit for this Ceph pool, or the pool is low on
-    /// buffer memory. Allocations that can wait should then be deferred until all pending input has been read.
+    /// buffer memory.
     pub fn is_scarce(&self) -> bool {
-        self.used.load(SeqCst) > self.limit / 4 || self.is_tight()
+        let usage = self.usage();
+        usage.connection_buffers > self.limit / 4 || usage.is_tight()
     }
 }
 
@@ -403,7 +323,7 @@ impl Charge {
         self.bytes
     }
 
-    /// Returns true for the result of [`Share::try_charge_backlog`].
+    /// Returns true for the unsolicited data of a write that waits for its buffer.
     #[inline]
     pub fn is_backlog(&self) -> bool {
         self.account == Account::Backlog
@@ -412,6 +332,9 @@ impl Charge {
     /// Merges two reservations of buffer memory that were made for the same connection and Ceph pool.
     pub fn join(mut self, mut other: Self) -> Self {
         assert!(Arc::ptr_eq(&self.share, &other.share), "cannot merge charges of different shares");
+        if self.account == Account::Aside {
+            self.move_to(Account::Buffer);
+        }
         assert!(self.account == other.account, "cannot merge charges of different accounts");
         self.bytes += std::mem::take(&mut other.bytes);
         self.reserve |= std::mem::take(&mut other.reserve);
@@ -422,16 +345,22 @@ impl Charge {
     /// nothing if the total memory exempted in this way would exceed the connection's limit.
     pub fn set_aside(&mut self) {
         let share = &self.share;
-        if self.account != Account::Buffer || !DataMemory::take(&share.aside, share.limit, self.bytes) {
+        if self.account != Account::Buffer
+            || share.used[Account::Aside as usize].load(SeqCst) + self.bytes > share.limit
+        {
             return;
         }
-        self.account = Account::Aside;
-        share.used.fetch_sub(self.bytes, SeqCst);
-        share.pool.used.fetch_sub(self.bytes, SeqCst);
+        self.move_to(Account::Aside);
+        let share = &self.share;
         if std::mem::take(&mut self.reserve) {
             share.pool.reserve_taken.store(false, SeqCst);
         }
         share.pool.note_freed();
+    }
+
+    fn move_to(&mut self, account: Account) {
+        self.share.uncount(std::mem::replace(&mut self.account, account), self.bytes);
+        self.share.count(account, self.bytes);
     }
 
     /// Ties this memory reservation to `data`, so that it is released when the last reference to the data is dropped.
@@ -443,13 +372,7 @@ impl Charge {
 impl Drop for Charge {
     fn drop(&mut self) {
         let share = &self.share;
-        share.counter(self.account).fetch_sub(self.bytes, SeqCst);
-        if self.is_backlog() {
-            share.pool.backlog.fetch_sub(self.bytes, SeqCst);
-        }
-        if self.account != Account::Aside {
-            share.pool.used.fetch_sub(self.bytes, SeqCst);
-        }
+        share.uncount(self.account, self.bytes);
         share.daemon.used.fetch_sub(self.bytes, SeqCst);
         if self.reserve {
             share.pool.reserve_taken.store(false, SeqCst);
@@ -482,25 +405,29 @@ mod tests {
         ConnectionMemory::new(daemon.clone(), limit).of(pool).clone()
     }
 
+    fn assert_all_released(share: &Share) {
+        let counters = share.used.iter().chain(&share.pool.used).chain([&share.daemon.used]);
+        assert_eq!(Vec::from_iter(counters.map(|used| used.load(SeqCst))), [0; 7]);
+    }
+
     #[test]
     fn buffer_memory_is_limited_per_connection_and_per_daemon_and_is_released_on_drop() {
         let daemon = DataMemory::new(160);
         let (a, b) = (share(&daemon, 100, POOL), share(&daemon, 100, POOL));
         let first = a.try_charge(90).unwrap();
         assert!(a.try_charge(11).is_none(), "the connection's bound");
-        assert!(b.try_charge(61).is_none(), "the daemon's bound");
-        assert!(a.try_charge(usize::MAX).is_none(), "no overflow");
-        assert!(b.try_charge_deferrable(31).is_none(), "deferrable charges leave a quarter free");
+        assert!(!daemon.refused.load(SeqCst));
+        assert!(b.try_charge(51).is_none(), "the daemon's bound");
+        assert!(daemon.refused.load(SeqCst));
         let second = b.try_charge(50).unwrap();
-        assert!(a.is_tight() && a.is_scarce());
+        assert!(a.usage().is_tight() && a.is_scarce());
         let data = first.attach(Bytes::from_static(b"abc"));
         let part = data.slice(1..2);
         drop(data);
         assert_eq!(daemon.used(), 140, "a slice still holds it");
-        drop(part);
-        drop(second);
-        assert_eq!((daemon.used(), a.used.load(SeqCst), b.used.load(SeqCst)), (0, 0, 0));
-        assert_eq!(a.pool.used.load(SeqCst), 0);
+        drop((part, second));
+        assert_all_released(&a);
+        assert_all_released(&b);
     }
 
     #[test]
@@ -532,7 +459,7 @@ mod tests {
             }
             assert!(daemon.used() - before >= least, "pool {pool} has {}", daemon.used() - before);
         }
-        assert!(share(&daemon, LIMIT / 32, Some(4)).try_charge_deferrable(PIECE).is_some());
+        assert!(share(&daemon, LIMIT / 32, Some(4)).try_charge(PIECE).is_some());
     }
 
     #[test]
@@ -541,8 +468,8 @@ mod tests {
         let host = ConnectionMemory::new(daemon, 100);
         assert!(!host.is_tight() && !host.uses_several_pools());
         let _hung = host.of(POOL).try_charge(100).unwrap();
-        assert!(host.of(POOL).try_charge_deferrable(1).is_none());
-        let _other = host.of(OTHER).try_charge_deferrable(75).unwrap();
+        assert!(host.of(POOL).try_charge(1).is_none());
+        let _other = host.of(OTHER).try_charge(75).unwrap();
         assert!(host.uses_several_pools());
     }
 
@@ -554,34 +481,28 @@ mod tests {
         assert!(share.try_charge(1).is_none());
         first.set_aside();
         first.set_aside();
-        assert!(share.try_charge_unresponsive(26).is_none(), "a quarter");
-        let mut second = share.try_charge_unresponsive(25).unwrap();
+        let mut second = share.try_charge(25).unwrap();
         second.set_aside();
         assert!(share.try_charge(76).is_none(), "at most one extra share is set aside");
         drop(share.try_reserve(1).expect("the reserve is back"));
-        let many = (0..5).map(|_| self::share(&daemon, 100, POOL).try_charge(75).unwrap());
-        let many: Vec<_> = many.collect();
-        assert!(share.try_charge_unresponsive(1).is_none(), "half of the daemon's memory is in use");
-        drop((first, second, many));
-        let left = [&share.used, &share.aside, &share.pool.used, &daemon.used].map(|used| used.load(SeqCst));
-        assert_eq!(left, [0; 4]);
+        let usage = share.usage();
+        assert_eq!((usage.hung, usage.buffers, usage.available), (100, 25, 900));
+        drop((first, second));
+        assert_all_released(&share);
     }
 
     #[test]
-    fn backlog_is_bounded_and_leaves_room_for_buffers() {
+    fn backlog_has_its_own_account_and_reports_its_verdict() {
         let daemon = DataMemory::new(800);
-        let (a, b) = (share(&daemon, 400, POOL), share(&daemon, 400, POOL));
-        assert!(a.try_charge_backlog(101, true).is_none(), "a quarter for an unresponsive LU");
-        let first = a.try_charge_backlog(400, false).unwrap();
-        assert!(a.try_charge_backlog(1, false).is_none(), "the connection's bound");
-        let second = b.try_charge_backlog(100, false).unwrap();
-        assert!(b.try_charge_backlog(1, false).is_none(), "the daemon's bound");
-        drop(a.try_charge_deferrable(100).unwrap());
-        let other = share(&daemon, 400, OTHER).try_charge(200).unwrap();
-        assert!(a.try_charge_deferrable(76).is_none(), "an eighth of what the other pool leaves");
-        drop((a.try_charge_deferrable(75).unwrap(), first, second, other));
-        let left = [&a.backlog, &a.pool.backlog, &a.pool.used, &daemon.used].map(|used| used.load(SeqCst));
-        assert_eq!(left, [0; 4]);
+        let share = share(&daemon, 400, POOL);
+        let backlog = |bytes, may_pause| share.charge(Need::Backlog { bytes, may_pause }, Disk::Ready);
+        let held = backlog(400, false).unwrap();
+        assert_eq!(
+            [true, false].map(|may_pause| backlog(1, may_pause).unwrap_err()),
+            [Verdict::Wait, Verdict::Refuse]
+        );
+        drop((backlog(0, false).unwrap(), share.try_charge(100).unwrap(), held));
+        assert_all_released(&share);
     }
 
     #[tokio::test]

@@ -38,14 +38,13 @@ pub struct TaskStamp {
     pub arrival: Arrival,
     /// The evidence that the host had not given the task up.
     pub proof: Proof,
-    /// The start of the task's timeouts. It advances when the task's last data arrives, and after waits that do not count.
+    /// The start of the waits that have a limit, such as that for the host's answer to a ping. Other waits advance it.
     pub timeout_start: Instant,
     /// When this daemon created the task. Latencies count from then.
     pub accepted: Instant,
     /// Microseconds that the task spent waiting for Data-Out after it was accepted.
     pub for_data_us: u32,
-    /// False if the task may wait only for the stall bound: its forwarder is older than 0.6, or other LUs need its place
-    /// in the command window.
+    /// False if the task may wait only for the stall bound: its forwarder is older than 0.6, and gives it up after that.
     pub may_wait: bool,
     /// True while the task waits for QoS quota.
     pub is_throttled: bool,

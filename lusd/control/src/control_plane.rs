@@ -65,8 +65,8 @@ use crate::rados::single_flight::SingleFlight;
 use crate::watchdog::{Condition, Watchdog};
 
 /// How long startup waits for all LUs to become visible to hosts, and for this daemon's own LUs to be opened. LUs that
-/// take longer appear later.
-const INITIAL_SCAN_TIMEOUT: Duration = Duration::from_secs(3);
+/// take longer appear later. Longer than the timeout for an image's header, so that a hung pool delays none of them.
+const INITIAL_SCAN_TIMEOUT: Duration = Duration::from_secs(4);
 /// Timeout for shutting down each RADOS client. A timeout is treated like a crash: the daemon's next run blocklists the
 /// client.
 pub const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);

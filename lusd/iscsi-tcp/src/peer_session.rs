@@ -32,6 +32,8 @@ const IO_SLICES: usize = 128;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of task management functions in flight. The peer rejects more than 32 immediate requests.
 const FUNCTIONS_MAX: usize = 16;
+/// From this length on, the queue drops the probes that have timed out while the peer's command window was full.
+const QUEUE_PRUNE_LEN: usize = 256;
 /// Interval between checks that the peer is still up.
 const TICK: Duration = Duration::from_millis(250);
 /// A session without commands for this long stops polling until the next one.
@@ -208,7 +210,11 @@ impl PeerSession for IscsiPeerSession {
         if self.is_closed() {
             let _ = reply.send(Reply::Unsent);
         } else {
-            self.commands.borrow_mut().push_back(QueuedCommand { id, command, reply });
+            let mut commands = self.commands.borrow_mut();
+            if commands.len() >= QUEUE_PRUNE_LEN {
+                commands.retain(|queued| !queued.reply.is_closed());
+            }
+            commands.push_back(QueuedCommand { id, command, reply });
             self.wake.notify_one();
         }
         (id, replied)

@@ -196,18 +196,21 @@ impl IoQueue {
         let may_be_stuck = busy
             .iter()
             .any(|(_, unit)| unit.slow_ops.is_unresponsive() || unit.scsi.access() != AccessState::Serving);
-        self.controller.retry() == Retry::AfterPathError
-            && may_be_stuck
+        may_be_stuck
             && !idle.is_empty()
             && (now >= since + FULL_TIMEOUT || busy.iter().all(|(_, unit)| unit.slow_ops.is_unresponsive()))
     }
 
-    /// Aborts the tasks that have reached [`COMMAND_TIMEOUT`], and the newer half of those that starve a namespace. A write
-    /// among them becomes an orphan.
+    /// Protects the controller's other namespaces. Aborts the tasks that have reached [`COMMAND_TIMEOUT`], because the host
+    /// would soon reset the controller, and the newer half of those that starve a namespace. A write among them becomes
+    /// an orphan.
     #[cold]
     fn expire_commands(&mut self, proto: &mut Queue, now: Instant) -> Result<(), Disconnect> {
         self.next_age_scan = now + AGE_SCAN_INTERVAL;
         let before = std::mem::take(&mut self.first_seen);
+        if self.namespaces.len() < 2 || self.controller.retry() != Retry::AfterPathError {
+            return Ok(());
+        }
         let mut tasks: Vec<TaskInfo> = proto.tasks().collect();
         let mut kept = tasks.len();
         if self.starves_a_namespace(proto, now) {

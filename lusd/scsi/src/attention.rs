@@ -311,6 +311,11 @@ impl NexusAttentions {
         self.publish(&queue);
     }
 
+    /// Returns true if `attention` is pending because an aborted command has returned it.
+    pub(crate) fn is_restored(&self, attention: UnitAttention) -> bool {
+        lock(&self.queue).restored.has(attention)
+    }
+
     /// Returns true if no command has got past the nexus's initial POWER ON.
     pub(crate) fn is_unused(&self) -> bool {
         lock(&self.queue).is_unused
@@ -354,6 +359,7 @@ impl NexusAttentions {
     #[cold]
     pub(crate) fn keep_for_path(&self, log: &AttentionLog) -> bool {
         const OF_PATH: u16 = 1 << UnitAttention::ReportedLunsDataHasChanged as u16
+            | 1 << UnitAttention::InquiryDataHasChanged as u16
             | 1 << UnitAttention::AsymmetricAccessStateChanged as u16
             | Pending::RESETS & !(1 << UnitAttention::PowerOn as u16);
         let latest = lock(&log.latest);

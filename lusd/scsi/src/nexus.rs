@@ -115,8 +115,9 @@ impl NexusLu {
     }
 
     /// Discards the pending unit attentions that the LU's owner reports, because that is another daemon. Returns true if
-    /// this daemon must report one itself: a reset, REPORTED LUNS DATA HAS CHANGED, ASYMMETRIC ACCESS STATE
-    /// CHANGED, or a [restored](NexusLu::restore) one. POWER ON stays pending for [`NexusLu::take_power_on`].
+    /// this daemon must report one itself: a reset, REPORTED LUNS DATA HAS CHANGED, INQUIRY DATA HAS CHANGED,
+    /// ASYMMETRIC ACCESS STATE CHANGED, or a [restored](NexusLu::restore) one.
+    /// POWER ON stays pending for [`NexusLu::take_power_on`].
     #[inline]
     pub fn keep_path_attentions(&self, lu: &crate::LogicalUnit) -> bool {
         !self.attentions().is_quiet(&lu.attentions) && self.attentions().keep_for_path(&lu.attentions)
@@ -126,6 +127,7 @@ impl NexusLu {
     #[inline]
     pub fn take_power_on(&self, lu: &crate::LogicalUnit) -> bool {
         !self.attentions().is_quiet(&lu.attentions)
+            && !self.attentions().is_restored(UnitAttention::PowerOn)
             && self.take_only(&lu.attentions, UnitAttention::PowerOn).is_some()
     }
 

@@ -103,6 +103,11 @@ pub fn changes_reservation(cdb: &[u8]) -> bool {
     matches!(cdb, [PERSISTENT_RESERVE_OUT | RESERVE_6 | RELEASE_6, ..])
 }
 
+/// Returns true for REPORT LUNS.
+pub fn is_report_luns(cdb: &[u8]) -> bool {
+    cdb.first() == Some(&REPORT_LUNS)
+}
+
 /// Returns true for SYNCHRONIZE CACHE (10) and (16).
 pub fn is_flush(cdb: &[u8]) -> bool {
     matches!(cdb, [SYNCHRONIZE_CACHE_10 | SYNCHRONIZE_CACHE_16, ..])

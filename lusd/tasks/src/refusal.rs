@@ -26,15 +26,15 @@ macro_rules! refusals {
 refusals! {
     Aborted, "aborted", TaskAborted, "A reset, a PREEMPT AND ABORT or a loss of access has ended the command";
     Backend, "backend", Busy, "Ceph has reported a temporary error";
-    Blocked, "blocked", Busy, "The disk was paused, or an older command has held the blocks, for too long";
+    Blocked, "blocked", Busy, "The disk or the blocks were locked, and the command's forwarder is older than 0.6";
     Conflict, "conflict", ReservationConflict, "A reservation excludes the host";
     Late, "late", Busy, "The host may have given the command up, and the disk may have newer data";
-    Memory, "memory", Busy, "There is no buffer memory";
-    MemoryBacklog, "memory_backlog", TaskSetFull, "There is no buffer memory, and earlier commands wait for input from the host";
+    Memory, "memory", Busy, "There is no memory for the write's unsolicited data";
+    MemoryBacklog, "memory_backlog", TaskSetFull, "The same, while the connection has other commands";
     Moved, "moved", CheckCondition, "The command cannot follow its disk to another daemon";
     NoAnswer, "no_answer", Busy, "The host has not answered a ping";
-    NoOwner, "no_owner", Busy, "No daemon that serves the disk was reached in time";
-    Qos, "qos", TaskSetFull, "The command has waited too long under a QoS limit";
+    NoOwner, "no_owner", Busy, "The daemon has not set the disk up yet, or a forwarded NVMe command could not be completed";
+    Qos, "qos", TaskSetFull, "A QoS limit has delayed the command, and its forwarder is older than 0.6";
     Remapped, "remapped", Busy, "The host may have sent the command before its LUN was mapped or became writable";
     ReservationQueue, "reservation_queue", Busy, "The reservations could not be read or stored in time";
     Unscanned, "unscanned", Busy, "The host's scan of a reused LUN is being recorded";

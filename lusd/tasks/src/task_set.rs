@@ -2,22 +2,23 @@
 //! management functions. State that the connections of a session share is in [`session`](crate::session).
 //!
 //! ```text
-//!                                                        ┌─ served here ─► Order, Behind, Role, Host, Gate ─► Running ──────┐
-//!   command ─► Input ─► Quota ─► Memory ─► DataOut ─► route                                                                 ├─► end
-//!                                                        └─ elsewhere ───► Order, Host, Behind ─────────────────► Forwarded ┘
+//!                                                                ┌─ served here ─► Order, Behind, Role, Host, Gate ─► Running ──────┐
+//!   command ─► Input ─► Slot ─► Quota ─► Memory ─► DataOut ─► route                                                                 ├─► end
+//!                                                                └─ elsewhere ───► Retry, Order, Host, Behind ──────────► Forwarded ┘
 //! ```
 //!
 //! A command has one record, `Task`, on either route. `pipeline` advances it to the first thing that it must wait for,
 //! and `waiting` advances it again when that has changed. Each time, it passes the LU's barriers first. `local` and `remote`
 //! start it, `outcome` takes its result, and `end` responds, unless `response_fence` holds the response.
 //!
-//! The rules for single waits are in `buffers`, `qos`, `slow_lus`, `order`, `stale` and `writer`. `peer` admits the commands
+//! The rules for single waits are in `admission`, `buffers`, `qos`, `order`, `stale` and `writer`. `peer` admits the commands
 //! of other daemons, `tmf` executes task management functions, and `abort` ends tasks early.
 //!
 //! Invariant: each task is ended exactly once, by [`Transport::respond`] or [`Transport::abandon`]. The transport
 //! asserts this.
 
 mod abort;
+mod admission;
 mod attention;
 mod buffers;
 mod context;
@@ -36,7 +37,6 @@ mod qos;
 mod remote;
 mod request_limit;
 mod response_fence;
-mod slow_lus;
 mod stale;
 mod state;
 mod stats;
@@ -69,6 +69,7 @@ use self::nexus::ItNexus;
 use self::qos::Qos;
 pub use self::state::Tasks;
 use self::task::State;
+use self::window::CommandWindow;
 use crate::controller::Origin;
 use crate::service::TaskService;
 use crate::session::Membership;
@@ -83,15 +84,15 @@ impl Tasks {
     pub fn with_origin(service: &TaskService, connection: ConnectionInfo, origin: Origin) -> Self {
         let luns = LunTable::new(connection.local_address, connection.source_address);
         let (nexus, now) = (ItNexus::new(connection, origin), clock::now());
-        // QoS may shrink the command window only if that affects nothing else. The connections of a session share one
-        // window but throttle independently, and a peer daemon's session carries several LUs.
+        // The connections of a session share one window, and a peer daemon repeats refused commands itself.
         let may_shrink_window =
             !nexus.shares_session() && nexus.faces_host() && nexus.profile().can_shrink_window;
         let mut tasks = Self {
             nexus,
             luns,
             table: Default::default(),
-            qos: Qos::new(may_shrink_window),
+            qos: Qos::default(),
+            window: CommandWindow::new(may_shrink_window),
             order: Default::default(),
             jobs: Default::default(),
             management: Management::new(service.block.resets()),
@@ -207,7 +208,9 @@ impl Tasks {
         if self.next_report.is_some_and(|due| due <= cx.now) {
             self.supervise_forwarded(cx);
         }
-        self.qos.grow_window(&self.luns, &self.table, cx);
+        if self.window.is_reduced() {
+            self.window.grow(cx.now, cx.proto);
+        }
         self.complete_management(cx.proto);
         if let Some(tag) = self.table.pausing
             && let Some((task, _)) = self.table.take(tag)
@@ -266,13 +269,13 @@ impl Tasks {
     }
 
     /// Returns true if the connection needs no polling: no task or task management function is outstanding, and the
-    /// command window is not throttled.
+    /// command window is not reduced.
     #[inline]
     pub fn is_idle(&self, proto: &impl Transport) -> bool {
         proto.tasks_len() == 0
             && self.management.is_idle()
             && self.order.is_idle()
-            && !self.qos.is_window_reduced()
+            && !self.window.is_reduced()
             && self.qos.is_idle()
             && self.watches.0.is_empty()
     }

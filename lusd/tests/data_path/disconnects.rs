@@ -12,7 +12,6 @@ use crate::initiator::{Command, Disconnect, Initiator, op, pattern, tmf};
 
 const COMPLETE: u8 = 0;
 const TASK_DOES_NOT_EXIST: u8 = 1;
-const BUSY: u8 = 0x08;
 const KIB: usize = 1024;
 
 fn start() -> (Gateway, Hanging) {
@@ -265,9 +264,9 @@ fn login_with_a_new_isid_does_not_wait_for_a_dropped_connections_hung_write() {
 }
 
 /// A host logs in again while its old session's write hangs, and sends commands without waiting for the login response.
-/// Commands that overlap the write wait for the stall bound, and then get BUSY.
+/// Commands that overlap the write wait until it has ended.
 #[test]
-fn commands_sent_before_the_login_response_get_busy_if_they_overlap_an_old_hung_write() {
+fn commands_sent_before_the_login_response_wait_if_they_overlap_an_old_hung_write() {
     let (gateway, hanging) = Gateway::with_hanging(Limits { stall_bound: STALL_BOUND, ..limits() }, 1);
     let mut old = gateway.session();
     hanging.write(&mut old, 8);
@@ -282,11 +281,13 @@ fn commands_sent_before_the_login_response_get_busy_if_they_overlap_an_old_hung_
     new.login_answer().unwrap();
     assert_eq!(new.answer(attention).status, 2);
     new.answer(write).good();
-    for tag in overlapping {
-        assert_eq!(new.answer(tag).status, BUSY);
-    }
+    crate::stale::idle_with_pings(&mut new, 2 * STALL_BOUND);
+    new.assert_quiet();
     hanging.end();
-    assert_written(&mut new, 8);
+    for tag in overlapping {
+        new.answer(tag).good();
+    }
+    assert!(new.run(&Command::read(8, 8)).good().data == pattern(0, 4096));
 }
 
 /// Four logins begin before any completes, but the session has room for only two more connections.

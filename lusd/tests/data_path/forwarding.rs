@@ -387,22 +387,36 @@ fn next_owner_learns_whether_io_or_only_a_path_check_is_waiting_at_any_daemon() 
     }
 }
 
-/// If no owner can be found, the path reports standby so that the host tries its other paths. It recovers when an owner appears.
+/// No other path could serve either, so the path does not report standby.
 #[test]
-fn forwarder_reports_standby_if_it_finds_no_owner_within_the_lookup_timeout() {
-    let cluster = Cluster::start(&Limits { stall_bound: Duration::from_secs(1), ..limits() });
+fn commands_wait_for_an_owner_without_a_limit_while_path_checks_report_a_transition() {
+    let cluster = Cluster::start(&crate::waiting::real_limits());
     let mut host = cluster.gateways[1].session();
     let stopped = cluster.gateways[0].runtime.block_on(cluster.units[0].stop(AccessState::Standby));
     let begun = clock::now();
-    assert_eq!(host.run(&Command::read(0, 8)).status, 0x08, "BUSY");
-    assert!(clock::since(begun) < OWNER_LOOKUP_TIMEOUT);
+    let (first, late_write) = (host.submit(&Command::read(0, 8)), host.submit(&write(8, 1)));
     for _ in 0..2 {
-        assert_eq!(clock::coarsely(|| host.run(&Command::test_unit_ready())).code(), (2, 4, 0x0b));
+        assert_eq!(clock::coarsely(|| host.run(&Command::test_unit_ready())).code(), (2, 4, 0x0a));
     }
-    assert!(clock::since(begun) > OWNER_LOOKUP_TIMEOUT);
+    assert!((OWNER_LOOKUP_TIMEOUT..OWNER_LOOKUP_TIMEOUT + PARTITION_TIMEOUT).contains(&clock::since(begun)));
+    let second = host.submit(&Command::read(0, 8));
+    crate::waiting::stay(&mut host, 26);
+    host.assert_quiet();
     cluster.units[0].serve(cluster.next_epoch(), stopped.unwrap());
-    drain_sense_codes(&mut host);
-    host.run(&write(0, 1)).good();
+    assert_eq!([first, second].map(|tag| host.answer(tag).status), [0; 2]);
+    assert_eq!(host.answer(late_write).code(), (6, 0x2a, 6), "the host must repeat the write");
+    host.run(&write(8, 1)).good();
+}
+
+#[test]
+fn forwarder_reports_a_disk_that_needs_an_administrator() {
+    let cluster = Cluster::start(&limits());
+    let mut host = cluster.gateways[1].session();
+    let stop = cluster.units[0].stop(AccessState::ManualInterventionRequired);
+    let stopped = cluster.gateways[0].runtime.block_on(stop);
+    assert_eq!(clock::coarsely(|| host.run(&Command::read(0, 8))).code(), (2, 4, 3));
+    cluster.units[0].serve(cluster.next_epoch(), stopped.unwrap());
+    host.run(&Command::read(0, 8)).good();
 }
 
 /// The LU has no owner during two separate periods. The host sends no commands in between, so the forwarder never sees
@@ -414,14 +428,16 @@ fn forwarder_waits_for_an_owner_again_when_the_lu_loses_its_owner_a_second_time(
     let stop =
         |at: usize| cluster.gateways[at].runtime.block_on(cluster.units[at].stop(AccessState::Standby));
     let stopped = stop(0);
-    assert_eq!(host.run(&Command::read(0, 8)).status, 0x08, "BUSY");
+    let check = host.submit(&Command::test_unit_ready());
+    stale::idle_with_pings(&mut host, Duration::from_secs(2));
+    assert_eq!(host.abort(0, check), 0);
     cluster.units[2].serve(cluster.next_epoch(), stopped.unwrap());
     stale::idle_with_pings(&mut host, OWNER_LOOKUP_TIMEOUT);
     let stopped = stop(2);
-    let read = host.submit(&Command::read(0, 8));
-    host.assert_stays_quiet();
+    let check = host.submit(&Command::test_unit_ready());
+    stale::idle_with_pings(&mut host, Duration::from_secs(2));
     cluster.units[0].serve(cluster.next_epoch(), stopped.unwrap());
-    host.answer(read).good();
+    host.answer(check).good();
 }
 
 /// The owner is alive but unreachable, so no failover will come. The forwarder should quickly send the host to another
@@ -433,8 +449,8 @@ fn forwarder_cut_off_from_the_owner_reports_standby_before_the_lookup_timeout() 
     drop(cluster.gateways[0].runtime.block_on(cluster.units[0].stop(AccessState::Standby)));
     cluster.network.partitioned.store(true, SeqCst);
     let begun = clock::now();
-    for _ in 0..2 {
-        assert_eq!(host.run(&Command::test_unit_ready()).code(), (2, 4, 0x0b));
+    for command in [Command::test_unit_ready(), Command::read(0, 8), write(0, 1)] {
+        assert_eq!(host.run(&command).code(), (2, 4, 0x0b));
     }
     assert!(
         (PARTITION_TIMEOUT..OWNER_LOOKUP_TIMEOUT).contains(&clock::since(begun)),
@@ -452,7 +468,7 @@ fn commands_that_wait_long_for_an_owner_leave_a_quarter_of_the_window_to_other_d
     let stopped = cluster.gateways[0].runtime.block_on(cluster.units[0].stop(AccessState::Standby));
     let (begun, tags) = (clock::now(), [(); 100].map(|()| host.submit(&Command::read(0, 8))));
     for tag in &tags[96..] {
-        assert_eq!(host.answer(*tag).status, 0x08, "BUSY");
+        assert_eq!(host.answer(*tag).status, 0x28, "TASK SET FULL");
     }
     assert_eq!(clock::since(begun).as_secs(), 3);
     clock::pass(clock::STEP);
@@ -462,6 +478,20 @@ fn commands_that_wait_long_for_an_owner_leave_a_quarter_of_the_window_to_other_d
     for tag in &tags[..96] {
         host.answer(*tag).good();
     }
+}
+
+#[test]
+fn disk_whose_owner_was_never_looked_up_is_served_beside_one_without_an_owner() {
+    let mut cluster = Cluster::start(&crate::waiting::real_limits());
+    cluster.add_disk(0);
+    let mut host = cluster.gateways[1].connect();
+    host.login(HOST, TARGET, "").expect("login");
+    drop(cluster.gateways[0].runtime.block_on(cluster.units[0].stop(AccessState::Standby)));
+    for _ in 0..96 {
+        host.submit(&Command::read(0, 8));
+    }
+    let tags = [(); 8].map(|()| host.submit(&Command::read(0, 8).on(1)));
+    assert_eq!(tags.map(|tag| host.answer(tag).status), [2, 0, 0, 0, 0, 0, 0, 0], "POWER ON, then GOOD");
 }
 
 #[test]
@@ -604,9 +634,6 @@ fn throttled_remote_disk_does_not_starve_other_luns() {
     let done = reads_during_flood(&mut cluster.gateways[1].session());
     assert!(done > 200, "{done} reads of the disk without a limit");
 }
-
-/// Long enough for the target's next periodic check of how much input is queued in its sockets.
-const POLL_DELAY: Duration = Duration::from_millis(300);
 
 /// A transfer size in bytes. Under `limits_for_three_commands`, a connection can buffer three such commands at once.
 const LARGE: usize = 128 << 10;

@@ -4,14 +4,12 @@
 use std::time::Duration;
 
 use lusd::data_path::Limits;
-use lusd_block::stale::limits::IDLE_PING_DELAY;
-use lusd_block::stale::limits::STALL_BOUND;
+use lusd_block::stale::limits::{IDLE_PING_DELAY, STALL_BOUND};
 use lusd_tasks::registry::Stop;
 
 use crate::clock::{self, pass};
 use crate::gateway::{Gateway, HOST, OTHER_HOST, limits, limits_with};
 use crate::initiator::{Command, Disconnect, pattern};
-use crate::throttle::iops;
 
 const NOP_IN: u8 = 0x20;
 const ASYNC_MESSAGE: u8 = 0x32;
@@ -49,51 +47,35 @@ fn host_that_ignores_a_logout_request_is_dropped() {
 
 #[test]
 fn command_window_reopens_when_memory_is_freed() {
-    const MEMORY: usize = 128 << 10;
+    const KIB: usize = 1024;
     const WINDOW: u32 = 4;
-    let limits = limits_with(|iscsi| iscsi.command_window = WINDOW);
-    let limits = limits.with(|limits| {
-        limits.buffers.total = MEMORY;
-        limits.buffers.connection = MEMORY;
+    let limits = limits_with(|iscsi| iscsi.command_window = WINDOW).with(|limits| {
+        limits.buffers.total = 1024 * KIB;
+        limits.buffers.connection = 192 * KIB;
     });
     let (gateway, _) = Gateway::with_ram(limits, 1);
     let (mut host, mut other) = (gateway.session(), gateway.session_of(OTHER_HOST, ""));
-    // Make `host` use the buffer pool once. When the pool is full, the target closes the command window only for
-    // connections that have used the pool.
-    host.run(&Command::write(0, &pattern(1, 512))).good();
     other.answers_r2t = false;
-    let held = other.submit(&Command::write(0, &pattern(2, MEMORY)));
+    let held = other.submit(&Command::write(0, &pattern(2, 800 * KIB)));
     other.assert_stays_quiet();
+    // The window closes only for a host whose writes wait for memory.
+    for _ in 0..2 * WINDOW {
+        host.run(&Command::read(0, 1)).good();
+    }
+    let waits = host.submit(&Command::write(2048, &pattern(1, 128 * KIB)).immediate(8 * KIB));
+    host.assert_stays_quiet();
     let before = host.max_cmd_sn();
     while host.cmd_sn <= host.max_cmd_sn() {
         host.run(&Command::test_unit_ready()).good();
         assert_eq!(host.max_cmd_sn(), before, "the window is closed");
     }
+    other.answers_r2t = true;
     let r2t = other.r2ts.pop().expect("an R2T");
     other.answer_r2t(&r2t);
     other.answer(held).good();
-    host.expect_pdu(NOP_IN);
+    host.answer(waits).good();
+    host.ping();
     assert_eq!(host.max_cmd_sn(), host.cmd_sn + WINDOW - 1);
-}
-
-/// The command window shrinks while an IOPS limit delays commands. Afterwards the window grows by a few commands each
-/// second.
-#[test]
-fn command_window_shrinks_under_a_qos_limit_and_grows_back_while_the_host_is_idle() {
-    let (gateway, unit) = Gateway::with_ram(Limits { stall_bound: STALL_BOUND / 3, ..limits() }, 1);
-    unit.set_limits(iops(10));
-    let mut host = gateway.session();
-    let read = Command::read(0, 8);
-    let first = host.cmd_sn;
-    while host.cmd_sn <= host.max_cmd_sn() {
-        host.submit(&read);
-    }
-    clock::coarsely(|| (first..host.cmd_sn).for_each(|_| drop(host.any_answer())));
-    host.run(&read).good();
-    assert!(host.max_cmd_sn() < host.cmd_sn + 100, "the window has shrunk");
-    pass(Duration::from_secs(10));
-    host.run(&read).good();
-    assert!(host.max_cmd_sn() > host.cmd_sn + 120);
 }
 
 /// The target pings an idle host to confirm that it is alive. Otherwise the host's next write would get BUSY.

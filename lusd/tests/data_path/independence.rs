@@ -106,7 +106,8 @@ fn forwarded_write_does_not_reach_the_disk_that_has_its_lun_at_the_owner() {
     let mut host = cluster.gateways[1].session();
     host.run(&write(1)).good();
     cluster.gateways[0].publish_luns(&[(0, &second[0]), (1, &cluster.units[0])]);
-    clock::coarsely(|| (0..2).for_each(|_| drop(host.run(&write(2)))));
+    host.submit(&write(2));
+    crate::waiting::stay(&mut host, 4);
     let mut other = cluster.gateways[0].session_of(OTHER_HOST, "");
     assert!(other.run(&Command::read(0, 8)).good().data == [0; 4096]);
 }

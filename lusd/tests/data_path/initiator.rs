@@ -299,6 +299,8 @@ impl Initiator {
                 self.kept_pings.as_mut().unwrap().push(pdu);
             }
             op::NOP_IN if self.answers_pings && pdu.is_ping() => self.answer_ping(&pdu),
+            // This only announces that the command window has opened.
+            op::NOP_IN if !pdu.is_ping() && pdu.tag() == NO_TAG => {}
             op::ASYNC_MESSAGE if pdu.header[36] == 0 => self.scsi_events.push(pdu),
             op::DATA_IN => {
                 // A command that the test has sent as a raw PDU has no task yet.

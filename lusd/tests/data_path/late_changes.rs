@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use socket2::{SockFilter, SockRef};
 
+use lusd_block::memory::ConnectionMemory;
+
 use crate::clock::{coarsely, pass};
 use crate::forwarding::Cluster;
 use crate::gateway::{Gateway, HOST, OTHER_HOST, TARGET, until};
@@ -255,4 +257,24 @@ fn write_after_an_idle_period_succeeds_if_the_host_answers_pings_only_when_it_se
         pass(SILENCE);
         host.run(&writes(1)[2]).good();
     });
+}
+
+/// The host gives the first write up without an abort, while that write waits for its buffer with all of its data.
+#[test]
+fn newer_write_does_not_overtake_a_late_one_that_waits_for_memory() {
+    const LEN: usize = 128 << 10;
+    let (gateway, _) =
+        Gateway::with_ram(crate::waiting::real_limits().with(|limits| limits.buffers.total = 8 << 20), 1);
+    crate::clock::pass(MOMENT);
+    let mut host = gateway.session_of(HOST, "FirstBurstLength=131072\0");
+    let share = ConnectionMemory::new(gateway.service.tasks.memory.clone(), usize::MAX).of(None).clone();
+    let mut held = Vec::from_iter(std::iter::from_fn(|| share.try_charge(LEN)));
+    held.extend(share.try_reserve(0));
+    let old = host.submit(&Command::write(0, &vec![1; LEN]).all_immediate());
+    crate::waiting::stay(&mut host, 6);
+    let newer = host.submit(&Command::write(0, &[2; 512]).all_immediate());
+    host.assert_stays_quiet();
+    drop(held);
+    assert_eq!([old, newer].map(|tag| host.answer(tag).status), [0; 2]);
+    assert!(host.run(&Command::read(0, 1)).good().data == [2; 512]);
 }

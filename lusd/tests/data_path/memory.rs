@@ -74,7 +74,7 @@ fn verify_waiting_for_memory_succeeds_if_the_daemon_learns_the_lus_rados_pool_me
 fn compares_when_there_is_memory(meanwhile: impl FnOnce(&Unit)) {
     let (gateway, unit) = Gateway::with_ram(memory_limits(128 * KIB, 128 * KIB), 1);
     let mut hosts = [(); 3].map(|()| gateway.session());
-    let r2ts: Vec<_> = [104 * KIB, 512]
+    let r2ts: Vec<_> = [100 * KIB, 512]
         .into_iter()
         .zip(&mut hosts)
         .map(|(len, host)| {
@@ -92,9 +92,9 @@ fn compares_when_there_is_memory(meanwhile: impl FnOnce(&Unit)) {
     meanwhile(&unit);
     small.answer_r2t(&r2ts[1]);
     small.answer(r2ts[1].tag()).good();
-    verifies.answer(tag).good();
     large.answer_r2t(&r2ts[0]);
     large.answer(r2ts[0].tag()).good();
+    verifies.answer(tag).good();
     gateway.wait_memory_freed();
 }
 
@@ -326,4 +326,22 @@ fn hung_writes_to_one_rados_pool_leave_buffer_memory_for_disks_in_another_pool()
     gateway.wait_memory_freed();
     until("the LU is responsive again", || !hanging.unit.slow_ops.is_unresponsive());
     hosts[0].run(&Command::write(0, &pattern(0, LEN)).all_immediate()).good();
+}
+
+/// The connection has memory for 16 of the writes, and the pool's reserve for one more.
+#[test]
+fn refused_session_has_a_small_window_until_its_disk_makes_progress() {
+    let (gateway, hanging) = Gateway::with_hanging(memory_limits(8192 * KIB, 512 * KIB), 1);
+    let mut host = gateway.session();
+    hanging.begin_everywhere();
+    let max_cmd_sn = host.max_cmd_sn();
+    let write = |i: u32| Command::write(i * 128, &pattern(i, 64 * KIB)).all_immediate();
+    let tags = Vec::from_iter((0..24).map(|i| host.submit(&write(i))));
+    assert_eq!(host.answer(tags[23]).status, TASK_SET_FULL);
+    crate::waiting::stay(&mut host, 3);
+    assert_eq!(host.max_cmd_sn(), max_cmd_sn, "a refusal has made room for its retry");
+    hanging.end();
+    tags[..16].iter().for_each(|tag| drop(host.answer(*tag).good()));
+    crate::waiting::stay(&mut host, 6);
+    assert_eq!(host.max_cmd_sn(), host.cmd_sn + 127);
 }

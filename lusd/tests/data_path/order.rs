@@ -108,3 +108,15 @@ fn aca_task_attribute_is_rejected() {
     assert_eq!(host.fails(&Command { attribute: 4, ..read(0) }), (5, 0x49, 0x00));
     host.run(&Command { attribute: 0, ..read(0) }).good();
 }
+
+#[test]
+fn head_of_queue_task_that_waits_behind_an_older_one_does_not_block_it() {
+    let (gateway, unit) = Gateway::with_ram(limits(), 1);
+    let mut host = gateway.session();
+    let barrier = gateway.runtime.block_on(unit.gate.quiesce());
+    let older = host.submit(&Command::write(0, &[1; 512]).all_immediate());
+    let head = host.submit(&Command::read(0, 1).head_of_queue());
+    host.assert_stays_quiet();
+    drop(barrier);
+    assert_eq!([older, head].map(|tag| host.answer(tag).status), [0; 2]);
+}

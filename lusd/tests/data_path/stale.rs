@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use lusd::data_path::Limits;
 use lusd_block::stale::limits::PING_INTERVAL;
-use lusd_block::stale::limits::{INITIATOR_TIMEOUT_MIN, STALL_BOUND, wait_max};
+use lusd_block::stale::limits::{INITIATOR_TIMEOUT_MIN, STALL_BOUND};
 
 use crate::atomic::compare_and_write;
 use crate::clock::{self, pass};
@@ -48,31 +48,6 @@ fn default_options_are_the_limits_whose_relations_are_asserted() {
     assert!(limits.iscsi.protocol.nop_interval + limits.iscsi.protocol.nop_timeout > Duration::from_secs(10));
 }
 
-#[test]
-fn commands_blocked_at_the_gate_past_the_longest_wait_get_busy() {
-    let (gateway, unit) = Gateway::with_ram(bounded(), 1);
-    let mut host = gateway.session();
-    let barrier = gateway.runtime.block_on(unit.gate.quiesce()).unwrap();
-    let begun = clock::now();
-    let write = host.submit(&Command::write(0, &pattern(1, 4096)).all_immediate());
-    let same = host.submit(&Command::write_same(8, 8, &pattern(2, 512)));
-    let read = host.submit(&Command::read(0, 16));
-    for tag in [write, same, read] {
-        assert_busy(&mut host, tag);
-    }
-    assert!(clock::since(begun) > wait_max(STALL_BOUND) - AGE_TOLERANCE);
-    // Submit another write, and resume the LU's I/O before that write has waited too long. The write must
-    // succeed.
-    let young = host.submit(&Command::write(16, &pattern(3, 4096)).all_immediate());
-    host.assert_quiet();
-    drop(barrier);
-    gateway.service.tasks.sessions.wake_all();
-    host.answer(young).good();
-    assert!(host.run(&Command::read(0, 16)).good().data == [0; 8192]);
-    assert!(host.run(&Command::read(16, 8)).good().data == pattern(3, 4096));
-    host.run(&Command::write(0, &pattern(1, 4096)).all_immediate()).good();
-}
-
 /// A host whose network is cut may abandon a write without an abort, and write newer data through another path.
 #[test]
 fn overlapping_io_waits_for_a_write_that_has_hung_past_the_initiator_timeout() {
@@ -89,7 +64,7 @@ fn overlapping_io_waits_for_a_write_that_has_hung_past_the_initiator_timeout() {
 
 /// A shard's thread stalls while submitting a write. The host times out and writes newer data through another shard.
 #[test]
-fn write_gets_busy_status_while_another_shard_is_stuck_submitting_a_write_to_the_same_lu() {
+fn write_waits_while_another_shard_is_stuck_submitting_a_write_to_the_same_lu() {
     let (gateway, hanging) = Gateway::with_hanging(bounded(), 2);
     let other = gateway.ram();
     gateway.publish_luns(&[(0, &hanging.unit), (1, &other)]);
@@ -102,11 +77,12 @@ fn write_gets_busy_status_while_another_shard_is_stuck_submitting_a_write_to_the
     let newer = Command::write(8, &pattern(9, 4096)).all_immediate();
     let tag = second.submit(&newer);
     second.run(&Command::write(8, &pattern(9, 4096)).all_immediate().on(1)).good();
-    assert_busy(&mut second, tag);
+    idle_with_pings(&mut second, STALL_BOUND + AGE_TOLERANCE);
+    assert!(second.is_outstanding(tag));
     hanging.end();
     first.answer(old).good();
     assert_eq!(first.end(), Disconnect::Reset);
-    second.run(&newer).good();
+    second.answer(tag).good();
     assert!(second.run(&Command::read(8, 8)).good().data == pattern(9, 4096));
     assert!(gateway.session().run(&Command::read(8, 8)).good().data == pattern(9, 4096));
 }
@@ -114,7 +90,7 @@ fn write_gets_busy_status_while_another_shard_is_stuck_submitting_a_write_to_the
 /// A host that keeps answering pings and then answers the R2T has not abandoned its command.
 #[test]
 fn write_data_sent_after_the_stall_bound_is_accepted_if_the_host_kept_answering_pings() {
-    let (gateway, unit) = Gateway::with_ram(bounded(), 1);
+    let (gateway, _) = Gateway::with_ram(bounded(), 1);
     pass(MOMENT);
     let mut host = gateway.session();
     host.answers_r2t = false;
@@ -124,17 +100,6 @@ fn write_data_sent_after_the_stall_bound_is_accepted_if_the_host_kept_answering_
     idle_with_pings(&mut host, STALL_BOUND + AGE_TOLERANCE);
     host.answer_r2t(&r2t);
     host.answer(write).good();
-    // Pause the LU's I/O before sending a second write's data. That write must get BUSY when its data has waited for
-    // the stall bound.
-    let write = host.submit(&Command::write(0, &pattern(2, 4096)));
-    host.ping();
-    let r2t = host.r2ts.pop().expect("an R2T");
-    let barrier = gateway.runtime.block_on(unit.gate.quiesce()).unwrap();
-    let asked = clock::now();
-    host.answer_r2t(&r2t);
-    assert_busy(&mut host, write);
-    assert!(clock::since(asked) > STALL_BOUND - AGE_TOLERANCE);
-    drop(barrier);
     assert!(host.run(&Command::read(0, 8)).good().data == pattern(1, 4096));
 }
 

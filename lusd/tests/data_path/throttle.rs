@@ -167,7 +167,7 @@ fn extended_copies_and_another_hosts_reads_do_not_starve_each_other_on_a_throttl
 }
 
 #[test]
-fn reads_that_the_iops_limit_would_delay_for_24_seconds_get_task_set_full() {
+fn throttled_reads_wait_without_a_limit() {
     let (gateway, unit) = Gateway::with_ram(real_limits(), 1);
     unit.set_limits(iops(1));
     let mut host = gateway.session();
@@ -177,11 +177,8 @@ fn reads_that_the_iops_limit_would_delay_for_24_seconds_get_task_set_full() {
     host.run(&Command::test_unit_ready()).good();
     host.run(&Command::new(&[0x35])).good();
     let held = clock::since(begun);
-    let answers: Vec<u8> = tags.iter().map(|tag| host.answer(*tag).status).collect();
-    let good = answers.iter().take_while(|status| **status == 0).count();
-    assert!((24..=26).contains(&good), "{answers:?}");
-    assert!(answers[good..].iter().all(|status| *status == TASK_SET_FULL), "{answers:?}");
-    assert!(held < SECOND && clock::since(begun) < 25 * SECOND);
+    clock::coarsely(|| tags.into_iter().for_each(|tag| drop(host.answer(tag).good())));
+    assert!(held < SECOND && clock::since(begun) > 28 * SECOND);
 }
 
 #[test]
@@ -278,40 +275,18 @@ fn throttled_commands_leave_a_quarter_of_the_command_window_to_other_disks() {
     }
 }
 
-/// Keeps the command window full of reads for `time`. Returns how many got TASK SET FULL, and the depth at the end.
-fn flood(host: &mut Initiator, time: Duration) -> (u32, u32) {
-    let (begun, mut full, mut in_flight) = (clock::now(), 0, 0);
+/// Keeps the command window full of reads for `time`.
+fn flood(host: &mut Initiator, time: Duration) {
+    let (begun, mut in_flight) = (clock::now(), 0);
     while clock::since(begun) < time {
         while host.cmd_sn <= host.max_cmd_sn() {
             host.submit(&Command::read(0, 8));
             in_flight += 1;
         }
-        let status = host.any_answer().1.status;
+        host.any_answer().1.good();
         in_flight -= 1;
-        full += u32::from(status == TASK_SET_FULL);
     }
     (0..in_flight).for_each(|_| drop(host.any_answer()));
-    (full, in_flight)
-}
-
-#[test]
-fn command_window_shrinks_when_a_throttled_command_expires_and_then_recovers() {
-    let cluster = Cluster::start(&real_limits());
-    // Set the disk's IOPS limit on every daemon, as the map would in a real cluster.
-    cluster.units.iter().for_each(|unit| unit.set_limits(iops(4)));
-    for at in [0, 1] {
-        let mut host = cluster.gateways[at].session();
-        host.clear_attentions(0);
-        let (full, depth) = clock::coarsely(|| flood(&mut host, 26 * SECOND));
-        assert!(full > 0 && depth < 100, "at {at}: {full} TASK SET FULL, then {depth} commands");
-        // The window returns to its full size when no command is throttled.
-        let begun = clock::now();
-        while host.max_cmd_sn() < host.cmd_sn + 120 {
-            assert!(clock::since(begun) < Duration::from_secs(10), "at {at}: the window stays small");
-            pass(SECOND / 2);
-            host.run(&Command::read(0, 8)).good();
-        }
-    }
 }
 
 #[test]

@@ -172,3 +172,17 @@ fn reused_lun_is_served_only_at_a_portal_through_which_the_host_has_scanned_it()
     host.clear_attentions(0);
     host.run(&write).good();
 }
+
+#[test]
+fn mapped_lun_that_is_not_set_up_yet_is_listed_and_busy() {
+    let (gateway, unit) = Gateway::with_ram(limits(), 1);
+    let mut host = gateway.session();
+    let unready = [(String::new(), [lun(0), lun(2)].into())].into();
+    let target = TargetView { open: true, luns: [(lun(1), unit)].into(), unready, ..Default::default() };
+    gateway.publish([(TARGET.to_owned(), target)].into());
+    assert_eq!(host.report_luns(), [0, 1, 2]);
+    for command in [Command::read(0, 1), Command { reads: 36, ..Command::new(&[0x12, 0, 0, 0, 36]) }] {
+        assert_eq!(host.run(&command.on(2)).status, 8, "BUSY");
+    }
+    assert_eq!(host.fails(&Command::read(0, 1).on(3)), (5, 0x25, 0));
+}

@@ -1,9 +1,10 @@
-//! Routine events and QoS limits only delay a command, at the owner and through a forwarder.
+//! Routine events, stalls and QoS limits only delay a command, at the owner and through a forwarder.
 
 use std::time::Duration;
 
 use lusd::data_path::Limits;
 use lusd_block::stale::limits::STALL_BOUND;
+use lusd_scsi::{AccessState, BlockSize};
 
 use crate::atomic::compare_and_write;
 use crate::clock::{self, coarsely, pass};
@@ -37,7 +38,7 @@ fn write(block: u32) -> Command {
 }
 
 /// Lets `seconds` pass while the host answers pings.
-fn stay(host: &mut Initiator, seconds: u32) {
+pub(crate) fn stay(host: &mut Initiator, seconds: u32) {
     for _ in 0..2 * seconds {
         coarsely(|| pass(SECOND / 2));
         host.ping();
@@ -78,17 +79,62 @@ fn write_that_became_late_before_a_move_gets_a_unit_attention() {
 }
 
 #[test]
-fn commands_wait_at_the_gate_until_shortly_before_the_hosts_timeout() {
+fn commands_wait_at_the_gate_without_a_limit() {
     on_both_paths(|cluster, mut host| {
         let barrier = cluster.gateways[0].runtime.block_on(cluster.units[0].gate.quiesce());
-        let first = host.submit(&write(0));
-        stay(&mut host, 4);
-        let later = [write(1), Command::read(2, 1), compare_and_write(3, &[0; 512], &[1; 512])];
-        let later = later.map(|command| host.submit(&command));
-        stay(&mut host, 21);
+        let commands = [write(1), Command::read(2, 1), compare_and_write(3, &[0; 512], &[1; 512])];
+        let tags = commands.map(|command| host.submit(&command));
+        stay(&mut host, 30);
         drop(barrier);
-        assert_eq!(host.answer(first).status, BUSY);
-        assert_eq!(later.map(|tag| host.answer(tag).status), [0; 3]);
+        assert_eq!(tags.map(|tag| host.answer(tag).status), [0; 3]);
+    });
+}
+
+/// The writes of the first round hang in the back end. Those of the second arrive when the disk is known to hang, and
+/// overlap them.
+#[test]
+fn session_with_one_lun_gets_no_refusal_while_its_disk_hangs() {
+    on_both_paths(|cluster, mut host| {
+        cluster.hang.begin(0..u64::MAX);
+        let mut tags = vec![host.submit(&write(0))];
+        stay(&mut host, 5);
+        let data = vec![7; 512 << 10];
+        tags.push(host.submit(&compare_and_write(1 << 16, &[0; 512], &[1; 512])));
+        tags.extend((0..126).map(|i| host.submit(&Command::write(i % 63 * 1024, &data).immediate(64 << 10))));
+        stay(&mut host, 30);
+        host.assert_quiet();
+        cluster.end_hang(0);
+        tags.into_iter().for_each(|tag| drop(host.answer(tag).good()));
+        assert!(host.run(&Command::read(0, 1024)).good().data == data);
+    });
+}
+
+#[test]
+fn commands_that_wait_for_an_owner_are_repeated_if_the_daemon_replaces_the_disks_state() {
+    let cluster = Cluster::start(&real_limits());
+    let gateway = &cluster.gateways[1];
+    let mut host = gateway.session();
+    drop(cluster.gateways[0].runtime.block_on(cluster.units[0].stop(AccessState::Standby)));
+    let tags = [Command::read(0, 1), write(1)].map(|command| host.submit(&command));
+    host.assert_stays_quiet();
+    let replacement = gateway.unit_of(cluster.units[1].id, 1 << 20, BlockSize::B512, AccessState::Standby);
+    gateway.publish_luns(&[(0, &replacement)]);
+    assert_eq!(tags.map(|tag| host.answer(tag).code()), [STATE_CHANGED; 2]);
+}
+
+#[test]
+fn changed_limits_of_a_disk_are_announced_and_end_no_waiting_command() {
+    on_both_paths(|cluster, mut host| {
+        let barrier = cluster.gateways[0].runtime.block_on(cluster.units[0].gate.quiesce());
+        let tags = [Command::read(0, 1), write(1)].map(|command| host.submit(&command));
+        pass(SECOND / 10);
+        let limits = lusd_scsi::Limits { object_bytes: 1 << 20, ..Default::default() };
+        cluster.units.iter().for_each(|unit| assert_eq!(unit.scsi.set_limits(limits), Ok(true)));
+        drop(barrier);
+        assert_eq!(tags.map(|tag| host.answer(tag).status), [0; 2]);
+        assert_eq!(host.fails(&Command::test_unit_ready()), (6, 0x3f, 3), "INQUIRY DATA HAS CHANGED");
+        let page = host.run(&Command { reads: 64, ..Command::new(&[0x12, 1, 0xb0, 0, 64]) }).good().data;
+        assert_eq!(page[12..16], 2048u32.to_be_bytes(), "OPTIMAL TRANSFER LENGTH");
     });
 }
 

@@ -65,9 +65,8 @@ impl Daemon {
             unit,
             is_repeatable: lusd_scsi::is_repeatable(&command.cdb) || self.sim.is_disabled(Rule::ForwardOnce),
             command,
-            timeout_start: sent_at.into_std(),
             proof: Proof::acknowledged(sent_at.into_std()),
-            timeout: STALL_BOUND,
+            deadline: Some(sent_at.into_std() + STALL_BOUND),
             ordered_until: None,
             cancel: cancel.clone(),
         }));
@@ -95,7 +94,10 @@ impl Daemon {
             ForwardOutcome::ExecuteLocally if self.serves(lu) => {
                 self.execute(&session, (tag, lu, op), sent_at, Answer::NotReady);
             }
-            ForwardOutcome::ExecuteLocally | ForwardOutcome::NoOwner => session.answer(tag, Answer::NotReady),
+            ForwardOutcome::ExecuteLocally
+            | ForwardOutcome::NoOwner
+            | ForwardOutcome::Expired
+            | ForwardOutcome::NotReady(_) => session.answer(tag, Answer::NotReady),
             ForwardOutcome::Lost => session.end(),
             _ => unreachable!("{op:?} was neither cancelled nor throttled"),
         }

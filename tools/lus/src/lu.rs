@@ -109,7 +109,7 @@ const LIMIT_EXAMPLES: &str = "Examples:\
  \n\nThe limits take effect immediately and apply to all hosts and paths combined. A command must stay within \
  the total limits and those of its direction. Discard and write-zeroes commands count as writes, toward IOPS but \
  not toward bandwidth. Busy hosts get equal shares. A command \
- waits for up to 24 seconds, and is then refused so that the host retries it. To limit a single host, use `lus host limit`.";
+ waits for as long as the limits require. To limit a single host, use `lus host limit`.";
 
 const RM_EXAMPLES: &str = "Examples:\
  \n    lus lu rm rbd/web1 --keep-image\

@@ -53,8 +53,12 @@ pub enum ForwardOutcome {
     ExecuteLocally,
     /// The command was cancelled: by its initiator, by a reset, or because its session ended.
     Cancelled,
-    /// No owner has taken the command in time. The initiator may send it again.
+    /// No owner has taken the command. The initiator may send it again.
     NoOwner,
+    /// No owner was found before the command's deadline.
+    Expired,
+    /// The command was not sent, and this path reports the given state instead of waiting for an owner.
+    NotReady(lusd_scsi::AccessState),
     /// The owner was found so late that newer commands may have overtaken the change, which was not sent.
     Overtaken,
     /// The session with the owner was lost, and the result is unknown. The initiator's session must be reset.

@@ -63,11 +63,7 @@ impl Shard {
         tag: TaskTag,
     ) -> Started<R> {
         let work = Work { op: request.work.op.clone(), data: std::mem::take(&mut request.work.data) };
-        let (charge, mut entry) = (request.charge.take(), request.entry);
-        if entry.may_wait {
-            // The blocks are locked from here on, so the time that the command has waited no longer matters.
-            entry.timeout_start = lusd_common::clock::now();
-        }
+        let (charge, entry) = (request.charge.take(), request.entry);
         let shard = self.me.upgrade().expect("the shard outlives its callers");
         let (unit, inbox, stop) = (unit.clone(), inbox.clone(), Rc::new(Cell::new(false)));
         let stopped = stop.clone();

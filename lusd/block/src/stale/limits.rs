@@ -28,7 +28,7 @@ pub const ANSWER_REPORT_INTERVAL: Duration = Duration::from_millis(200);
 /// The time allowed for a shard to record a use after it has read the clock.
 pub const RECORD_DELAY: Duration = Duration::from_millis(300);
 
-/// How long a command may wait in the daemon: 24 s, shortly before the 30 s after which Linux and FreeBSD time it out.
+/// The limit of the few waits that have one: 24 s, shortly before the 30 s after which Linux and FreeBSD time a command out.
 pub const fn wait_max(stall_bound: Duration) -> Duration {
     Duration::from_millis(ms(stall_bound) * 8)
 }

@@ -93,8 +93,7 @@ impl RemoteLu {
             is_repeatable: !modifies,
             proof: Proof::acknowledged(self.abort.acknowledged()),
             arrival: self.arrival,
-            timeout_start: self.abort.acknowledged(),
-            timeout: self.lookup_timeout,
+            deadline: Some(self.abort.acknowledged() + self.lookup_timeout),
             ordered_until: None,
             cancel: step.cancel.clone(),
         };
@@ -113,7 +112,11 @@ impl RemoteLu {
         };
         let mut answer = match outcome {
             ForwardOutcome::Response(answer) => answer,
-            ForwardOutcome::ExecuteLocally | ForwardOutcome::NoOwner | ForwardOutcome::Overtaken => {
+            ForwardOutcome::ExecuteLocally
+            | ForwardOutcome::NoOwner
+            | ForwardOutcome::Expired
+            | ForwardOutcome::NotReady(_)
+            | ForwardOutcome::Overtaken => {
                 return Ok(ControlFlow::Break(StepOutcome::NotServed));
             }
             ForwardOutcome::Cancelled => return Err(Failure::Aborted),

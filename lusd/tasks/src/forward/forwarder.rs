@@ -17,19 +17,21 @@ use lusd_block::barrier::{Arrival, BarrierReport};
 use lusd_block::cancel::{CancelToken, FinishGuard};
 use lusd_block::lu::Unit;
 use lusd_block::shard::inbox::ForwardOutcome;
-use lusd_block::stale::limits::{PEER_RELEASE_TIMEOUT, STALL_BOUND, usable_age};
+use lusd_block::stale::limits::{PEER_RELEASE_TIMEOUT, STALL_BOUND, usable_age, wait_max};
 use lusd_block::stale::{Proof, is_older};
 use lusd_block::waiters::Urgency;
 use lusd_common::clock;
 use lusd_sam::{Cdb, Command, CommandResult, TaskAttribute, TmfFunction};
-use lusd_scsi::{AccessState, Status, opcode};
+use lusd_scsi::{AccessState, SenseData, Status, opcode};
 use tokio::sync::{Notify, oneshot};
 use tokio::task::JoinSet;
 
 use super::peer_session::{OpenPeerSession, PeerLogin, PeerSession, Reply};
 use super::role::RoleAttempts;
 use super::router::SharedRouter;
-use super::wire::{ForwardHeader, is_attention, NOT_HERE, NOT_WRITER, UNCONFIRMED, is_copy_isid, is_returned, take_report};
+use super::wire::{
+    ForwardHeader, NOT_HERE, NOT_WRITER, UNCONFIRMED, is_attention, is_copy_isid, is_returned, take_report,
+};
 use crate::controller::Controller;
 use crate::registry::PortEpoch;
 
@@ -42,14 +44,14 @@ const RETRY_DELAY_PER_LOOKUP: Duration = Duration::from_millis(1);
 const RETRY_DELAY_MAX: Duration = Duration::from_millis(200);
 /// Timeout for the INQUIRY that probes whether a peer serves an LU.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-/// If no owner is found within this time, the LU is reported as standby on this path, since the host may have another
-/// path to the owner.
+/// If no owner is found within this time, path checks report that the LU is in transition. Other commands go on waiting.
+/// A host that fails a path check stops using the path, and for longer than a failover takes.
 pub const OWNER_LOOKUP_TIMEOUT: Duration = lusd_block::copy::OWNER_TIMEOUT;
 /// How long a failed search for an LU's owner is remembered. Longer than the interval at which hosts check a path,
 /// which is at most 20 s.
 const LOOKUP_RESULT_TTL: Duration = Duration::from_secs(30);
-/// Replaces `OWNER_LOOKUP_TIMEOUT` when the owner is alive but partitioned from this daemon, because there is no
-/// failover to wait for.
+/// How long commands wait for an owner that is alive but partitioned from this daemon, or that cannot serve the LU without
+/// an administrator. The start of a failover looks like a partition.
 pub const PARTITION_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval between checks for a partition from the owner.
 const PARTITION_POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -69,20 +71,12 @@ pub struct ForwardedCommand {
     pub proof: Proof,
     /// The state of the LU's barriers when the command arrived.
     pub arrival: Arrival,
-    /// The start of the command's timeouts.
-    pub timeout_start: Instant,
-    /// How long after `timeout_start` the command may wait for an owner to be found.
-    pub timeout: Duration,
+    /// When to stop waiting for an owner.
+    pub deadline: Option<Instant>,
     /// For an iSCSI change, the time from which later commands on its blocks no longer wait for it. It is not sent after that.
     pub ordered_until: Option<Instant>,
     /// Token that cancels the command.
     pub cancel: Rc<CancelToken>,
-}
-
-impl ForwardedCommand {
-    fn deadline(&self) -> tokio::time::Instant {
-        (self.timeout_start + self.timeout).into()
-    }
 }
 
 /// Cached owner of one LU, as known to one session.
@@ -99,6 +93,10 @@ struct OwnerCache {
     unknown_since: Cell<Option<Instant>>,
     /// End time of the last lookup, or `None` while one is running.
     last_lookup: Cell<Option<Instant>>,
+    /// When a daemon last answered a probe by saying that the LU needs an administrator.
+    needs_intervention: Cell<Option<Instant>>,
+    /// The first and the latest time at which a waiting command has found that no failover is under way.
+    obstructed: Cell<Option<(Instant, Instant)>>,
     found: Notify,
     role: RoleAttempts,
 }
@@ -197,24 +195,20 @@ impl Forwarder {
         self.owners.borrow().get(unit).is_none_or(|cache| cache.owner.borrow().is_none())
     }
 
-    /// Returns true if the owner lookup has timed out and the host should be told that the path is unavailable. Keeps
-    /// searching in the background, with the urgency of the command `cdb`.
-    pub fn is_owner_lost(self: &Rc<Self>, unit: &Arc<Unit>, lun: u64, cdb: &[u8]) -> bool {
-        let cache = self.owner_cache(&unit.id);
-        let is_long = |time: Duration| {
-            time > OWNER_LOOKUP_TIMEOUT || time > PARTITION_TIMEOUT && self.router.is_partitioned(&unit.id)
+    /// Returns the state that this path must report, because waiting for the LU's owner has been pointless for some time.
+    fn obstacle(&self, unit: &LuId, cache: &OwnerCache) -> Option<AccessState> {
+        let now = clock::now();
+        let state = if self.router.is_partitioned(unit) {
+            Some(AccessState::Standby)
+        } else {
+            let is_recent =
+                cache.needs_intervention.get().is_some_and(|time| !is_older(time, PROBE_TIMEOUT, now));
+            is_recent.then_some(AccessState::ManualInterventionRequired)
         };
-        let is_lost = cache.unknown_for().is_some_and(is_long);
-        if is_lost {
-            unit.waiters.report(urgency_of(cdb));
-        }
-        if is_lost && !cache.lookup_running.get() {
-            let (forwarder, unit) = (self.clone(), unit.clone());
-            tokio::task::spawn_local(async move {
-                let _ = tokio::time::timeout(PROBE_TIMEOUT, forwarder.owner_of(&unit, lun)).await;
-            });
-        }
-        is_lost
+        let earlier = cache.obstructed.get().filter(|(_, latest)| !is_older(*latest, LOOKUP_RESULT_TTL, now));
+        let first = earlier.map_or(now, |(first, _)| first);
+        cache.obstructed.set(state.map(|_| (first, now)));
+        state.filter(|_| now + PARTITION_POLL_INTERVAL >= first + PARTITION_TIMEOUT)
     }
 
     /// Returns true once after the LU has got a new owner, whose POWER ON then only means that the nexus is new there.
@@ -304,13 +298,13 @@ impl Forwarder {
     }
 
     /// Forwards a modifying command of an NVMe controller, and acquires the writer role if the owner asks for that. An
-    /// error is the outcome of a command that was cancelled or has waited too long.
+    /// error is the outcome of a command that was cancelled, has no owner, or whose host does not answer.
     async fn forward_as_writer(
         self: &Rc<Self>,
         controller: &Controller,
         forwarded: &ForwardedCommand,
     ) -> Result<ForwardOutcome, ForwardOutcome> {
-        let (ForwardedCommand { unit, command, cancel, .. }, until) = (forwarded, forwarded.deadline());
+        let ForwardedCommand { unit, command, cancel, .. } = forwarded;
         let (cache, lun) = (self.owner_cache(&unit.id), command.lun);
         loop {
             let found = self.await_owner(forwarded).await?;
@@ -337,7 +331,7 @@ impl Forwarder {
             match reply.ok_or(ForwardOutcome::Cancelled)? {
                 Reply::Response(answer) if answer.status == NOT_WRITER => {
                     let acquire = cache.role.acquire(attempts, controller, &*session, lun, role_note);
-                    bounded(until, cancel, Box::pin(acquire)).await?;
+                    ask_host(cancel, Box::pin(acquire)).await?;
                 }
                 // An owner before 0.6 gives no reason when it refuses an old proof.
                 Reply::Response(answer)
@@ -346,7 +340,7 @@ impl Forwarder {
                             && is_older(proven, usable_age(STALL_BOUND), clock::now())
                             && answer.sense.is_empty() =>
                 {
-                    bounded(until, cancel, controller.proof_after(proven)).await?;
+                    ask_host(cancel, controller.proof_after(proven)).await?;
                 }
                 Reply::Response(answer) if answer.status != NOT_HERE => {
                     return Ok(ForwardOutcome::Response(Box::new(answer)));
@@ -371,37 +365,44 @@ impl Forwarder {
         }
     }
 
-    /// Like [`Forwarder::owner_of`], for a command that waits at most until its deadline. It gives up earlier if the host should try
-    /// another path: the search has timed out, or this daemon is partitioned from the owner.
+    /// Like [`Forwarder::owner_of`], for a command. The command waits for as long as an owner may come.
     async fn await_owner(
         self: &Rc<Self>,
         forwarded: &ForwardedCommand,
     ) -> Result<Option<InstanceKey>, ForwardOutcome> {
-        let (&ForwardedCommand { ref unit, ref command, timeout_start, ref cancel, .. }, until) =
-            (forwarded, forwarded.deadline());
-        // A peer that keeps accepting probes but rejecting the command must not delay the command forever.
-        if tokio::time::Instant::now() >= until {
-            return Err(ForwardOutcome::NoOwner);
+        let &ForwardedCommand { ref unit, ref command, deadline, ref cancel, .. } = forwarded;
+        let is_past_deadline = || deadline.is_some_and(|deadline| clock::now() >= deadline);
+        if is_past_deadline() {
+            return Err(ForwardOutcome::Expired);
         }
         let give_up = async {
-            let cache = self.owner_cache(&unit.id);
-            // After a search has timed out, each command still waits for one probe, or the owner would never be found.
-            while tokio::time::Instant::now() < until
-                && (cache.unknown_for().is_none_or(|time| time <= OWNER_LOOKUP_TIMEOUT)
-                    || clock::since(timeout_start) < PROBE_TIMEOUT)
-                && !(clock::since(timeout_start) >= PARTITION_TIMEOUT && self.router.is_partitioned(&unit.id))
-            {
-                unit.waiters.report(urgency_of(&command.cdb));
-                tokio::time::sleep_until(until.min(tokio::time::Instant::now() + PARTITION_POLL_INTERVAL))
-                    .await;
+            let (cache, urgency, begun) =
+                (self.owner_cache(&unit.id), urgency_of(&command.cdb), clock::now());
+            loop {
+                unit.waiters.report(urgency);
+                let next = clock::now() + PARTITION_POLL_INTERVAL;
+                tokio::time::sleep_until(deadline.map_or(next, |deadline| deadline.min(next)).into()).await;
                 unit.forward_progress.note_wait(clock::now());
+                if is_past_deadline() {
+                    return ForwardOutcome::Expired;
+                }
+                if let Some(state) = self.obstacle(&unit.id, &cache) {
+                    return ForwardOutcome::NotReady(state);
+                }
+                // Each path check waits for one probe, or the owner would never be found.
+                if urgency == Urgency::PathCheck
+                    && cache.unknown_for().is_some_and(|time| time > OWNER_LOOKUP_TIMEOUT)
+                    && clock::since(begun) >= PROBE_TIMEOUT
+                {
+                    return ForwardOutcome::NotReady(AccessState::Transitioning);
+                }
             }
         };
         tokio::select! {
             biased;
             () = cancel.wait_cancelled() => Err(ForwardOutcome::Cancelled),
             found = self.owner_of(unit, command.lun) => Ok(found),
-            () = give_up => Err(ForwardOutcome::NoOwner),
+            outcome = give_up => Err(outcome),
         }
     }
 
@@ -423,7 +424,6 @@ impl Forwarder {
             is_confirmed: proof.is_confirmation || clock.is_none(),
             may_start_late: true,
             is_answer: false,
-            waited_s: 0,
             arrival: None,
             announces_reset: false,
         })
@@ -437,7 +437,6 @@ impl Forwarder {
         proof: Proof,
     ) -> Option<ForwardHeader> {
         Some(ForwardHeader {
-            waited_s: clock::since(command.timeout_start).as_secs().try_into().unwrap_or(u8::MAX),
             arrival: Some((
                 command.arrival.barriers,
                 self.owner_time(owner, command.arrival.time)?.unwrap_or_default(),
@@ -468,6 +467,7 @@ impl Forwarder {
             let _search = LookupGuard::begin(&cache);
             let found = self.probe_peers(unit, lun).await;
             cache.unknown_since.set(None);
+            cache.obstructed.set(None);
             unit.forward_progress.end_stall();
             if cache.last_found.replace(found.clone()) != found {
                 cache.owner_changed.set(true);
@@ -513,7 +513,12 @@ impl Forwarder {
         // The attribute tells a daemon that has yet to open the LU that more than a path check is waiting.
         let is_urgent = unit.waiters.urgency() == Urgency::Io;
         let attribute = if is_urgent { TaskAttribute::HeadOfQueue } else { TaskAttribute::Simple };
-        self.inquire(daemon, header, lun, attribute).await.is_some_and(|answer| answer.status == 0)
+        let Some(answer) = self.inquire(daemon, header, lun, attribute).await else { return false };
+        let code = SenseData::new(&answer.sense).zip(AccessState::ManualInterventionRequired.code());
+        if answer.status == NOT_HERE && code.is_some_and(|(sense, code)| sense.has_code(code)) {
+            self.owner_cache(&unit.id).needs_intervention.set(Some(clock::now()));
+        }
+        answer.status == Status::Good as u8
     }
 
     /// Tells the LU's owner that the host has acknowledged something that was sent at `answered`. The owner then need not
@@ -633,19 +638,12 @@ async fn reply_or_abort(
     }
 }
 
-/// Runs one step of a command, unless the command is cancelled or reaches its deadline first.
-async fn bounded<T>(
-    until: tokio::time::Instant,
-    cancel: &CancelToken,
-    step: impl Future<Output = T>,
-) -> Result<T, ForwardOutcome> {
-    if tokio::time::Instant::now() >= until {
-        return Err(ForwardOutcome::NoOwner);
-    }
+/// Runs a step that needs the host's answer to a ping, unless the command is cancelled or the host stays silent.
+async fn ask_host<T>(cancel: &CancelToken, step: impl Future<Output = T>) -> Result<T, ForwardOutcome> {
     tokio::select! {
         biased;
         () = cancel.wait_cancelled() => Err(ForwardOutcome::Cancelled),
-        result = tokio::time::timeout_at(until, step) => result.map_err(|_| ForwardOutcome::NoOwner),
+        result = tokio::time::timeout(wait_max(STALL_BOUND), step) => result.map_err(|_| ForwardOutcome::NoOwner),
     }
 }
 

@@ -74,8 +74,6 @@ pub struct ForwardHeader {
     pub may_start_late: bool,
     /// True for an INQUIRY that only reports that the host has acknowledged something from the time `clock`.
     pub is_answer: bool,
-    /// The seconds for which the command has already waited. At most 31 are encoded.
-    pub waited_s: u8,
     /// The last barrier that the forwarder knew when the command arrived there, and that time in the owner's clock. `None`
     /// from daemons before 0.7.
     pub arrival: Option<(u64, Duration)>,
@@ -83,11 +81,10 @@ pub struct ForwardHeader {
     pub announces_reset: bool,
 }
 
-// The flags in the first byte.
+// The flags in the first byte. Daemons from 0.6 to 0.8 use its other bits for the seconds that a command has waited.
 const CONFIRMED: u8 = 1;
 const MAY_START_LATE: u8 = 2;
 const ANSWER: u8 = 4;
-const WAITED_SHIFT: u8 = 3;
 // The flags in the byte that follows the header of 0.6.
 const HAS_ARRIVAL: u8 = 1;
 const ANNOUNCES_RESET: u8 = 2;
@@ -104,8 +101,7 @@ impl ForwardHeader {
         out.put_u8(
             u8::from(self.is_confirmed) * CONFIRMED
                 + u8::from(self.may_start_late) * MAY_START_LATE
-                + u8::from(self.is_answer) * ANSWER
-                + (self.waited_s.min(u8::MAX >> WAITED_SHIFT) << WAITED_SHIFT),
+                + u8::from(self.is_answer) * ANSWER,
         );
         out.put_u128(self.unit.0.as_u128());
         out.put_u64(micros(self.clock));
@@ -128,7 +124,6 @@ impl ForwardHeader {
             is_confirmed: flags & CONFIRMED != 0,
             may_start_late: flags & MAY_START_LATE != 0,
             is_answer: flags & ANSWER != 0,
-            waited_s: flags >> WAITED_SHIFT,
             arrival: (more & HAS_ARRIVAL != 0)
                 .then(|| (bytes.get_u64(), Duration::from_micros(bytes.get_u64()))),
         }
@@ -175,12 +170,11 @@ mod tests {
             is_confirmed: true,
             may_start_late: false,
             is_answer: true,
-            waited_s: 23,
             arrival: Some((5, Duration::from_micros(99))),
             announces_reset: true,
         };
         let mut old = [0; NOTE_LEN];
-        (old[0], old[16], old[23], old[24]) = (23 << 3 | 5, 7, 0x12, 0x34);
+        (old[0], old[16], old[23], old[24]) = (5, 7, 0x12, 0x34);
         assert_eq!(
             (ForwardHeader::from_note(&header.to_note()), &header.to_note()[..25]),
             (header, &old[..25])

@@ -64,13 +64,8 @@ impl<T> TaskContext<'_, T> {
         }
     }
 
-    /// Returns how long after its arrival a task may wait.
+    /// Returns the limit for those waits of a task that have one.
     pub(super) fn wait_max(&self, stamp: &TaskStamp) -> Duration {
         if stamp.may_wait { wait_max(self.stall_bound()) } else { self.stall_bound() }
-    }
-
-    /// Returns true if a task has waited too long.
-    pub(super) fn has_expired(&self, stamp: &TaskStamp) -> bool {
-        is_older(stamp.timeout_start, self.wait_max(stamp), self.now)
     }
 }

@@ -4,7 +4,8 @@ use bytes::Bytes;
 use lus_map::host_test::is_scratch_name;
 use lusd_sam::{CommandResult, Residual, Response, TaskTag, Transport};
 use lusd_scsi::{
-    CheckCondition, Fault, SenseCode, SenseData, SenseFormat, SenseKey, Status, UnitAttention, opcode,
+    AccessState, CheckCondition, Fault, SenseCode, SenseData, SenseFormat, SenseKey, Status, UnitAttention,
+    opcode,
 };
 use tracing::debug;
 
@@ -43,8 +44,8 @@ impl Tasks {
     #[inline(always)]
     pub(super) fn finish(&mut self, task: &Task, end: End, cx: &mut TaskContext<'_, impl Transport>) {
         self.table.progress += 1;
-        if self.table.lacks_memory {
-            self.note_queue_progress(task, &end, cx.now);
+        if self.window.is_reduced() && end.is_good() && opcode::is_read_or_write(&task.cdb) {
+            self.window.note_success();
         }
         match end {
             End::Good(data_in) if !self.nexus.takes_reports() || !opcode::is_request_sense(&task.cdb) => {
@@ -78,8 +79,8 @@ impl Tasks {
         if let Some(reason) = reason {
             debug!(lu = unit.map(|unit| unit.name.as_str()), ?reason, "command refused");
             cx.service.refusals.record(reason);
-            if let (Refusal::Memory | Refusal::MemoryBacklog | Refusal::Qos, Some(unit)) = (reason, unit) {
-                self.qos.shrink_window(unit, cx);
+            if matches!(reason, Refusal::Memory | Refusal::MemoryBacklog) {
+                self.window.reduce(cx.now, cx.proto);
             }
         }
         let mut response =
@@ -120,7 +121,12 @@ impl Tasks {
                 observed.inspect(|task| self.record_if_scratch(task, Some(answer.status), &answer.sense, cx));
                 return relay(task.expect("a forwarded command has an LU"), *answer, cx.proto);
             }
-            End::NotHere => (NOT_HERE, None),
+            End::NotHere => {
+                // No daemon will serve such an LU soon, so the forwarder must not let its host wait.
+                let state = unit.map(|unit| unit.scsi.access());
+                let obstacle = state.filter(|state| *state == AccessState::ManualInterventionRequired);
+                (NOT_HERE, obstacle.and_then(AccessState::code).map(CheckCondition::new))
+            }
             End::Returned(Wait::Role) => (NOT_WRITER, None),
             End::Returned(_) => (Status::Busy as u8, Some(CheckCondition::new(UNCONFIRMED))),
         };

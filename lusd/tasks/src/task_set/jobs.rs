@@ -149,9 +149,8 @@ fn charge_chunk<'a>(share: &Arc<Share>, mut units: impl Iterator<Item = &'a Unit
     // An RBD rate limit lowers the limit of WRITE SAME.
     let is_throttled = units
         .any(|unit| unit.is_limited() || unit.scsi.limits().write_same_bytes_max < CHUNK_BYTES_MAX as u64);
-    let large =
-        if is_throttled || share.is_scarce() { None } else { share.try_charge_deferrable(CHUNK_BYTES_MAX) };
-    large.or_else(|| share.try_charge_deferrable(CHUNK_BYTES_MIN))
+    let large = if is_throttled || share.is_scarce() { None } else { share.try_charge(CHUNK_BYTES_MAX) };
+    large.or_else(|| share.try_charge(CHUNK_BYTES_MIN))
 }
 
 /// Starts an EXTENDED COPY between LUs that are mapped to this session. `remote` returns the route to another owner. A

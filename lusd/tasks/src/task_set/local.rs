@@ -116,7 +116,7 @@ impl Tasks {
     ) -> Result<State, Halt> {
         let slot = self.luns.get_mapped(task.lun, &task.unit).ok_or_else(|| self.end_without_slot(task))?;
         let changes = !request.as_ref().is_some_and(is_query);
-        if changes && task.stamp.may_wait && !cx.has_expired(&task.stamp) {
+        if task.stamp.may_wait {
             // The time in the LU's queue of requests has its own limit.
             task.stamp.timeout_start = cx.now;
         }
@@ -145,7 +145,7 @@ impl Tasks {
             self.follow_lu(task, cx)?;
             return Ok(None);
         }
-        self.qos.record_use(task.lun);
+        self.window.record_use(task.lun);
         self.order.check(task, &self.table)?;
         let slot = self.luns.get_mapped(task.lun, &task.unit).ok_or_else(|| self.end_without_slot(task))?;
         let op = block_op_mut(&mut task.plan);

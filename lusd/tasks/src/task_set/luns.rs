@@ -114,6 +114,8 @@ pub(super) struct LunTable {
     slots: Vec<(Lun, Slot)>,
     /// The reused LUNs that stay hidden until the host scans them, sorted by number.
     unscanned: Vec<(Lun, LuId)>,
+    /// The mapped LUNs whose LU this daemon has not set up yet, sorted by number.
+    unready: Vec<Lun>,
     /// The entries of `unscanned` for which the host has sent commands through the device of an earlier disk.
     old_devices: Vec<(Lun, LuId)>,
     /// The LUNs that the host may not write to, sorted by number.
@@ -152,6 +154,7 @@ impl LunTable {
         Self {
             slots: Vec::new(),
             unscanned: Vec::new(),
+            unready: Vec::new(),
             old_devices: Vec::new(),
             protected: Vec::new(),
             granted: Vec::new(),
@@ -173,6 +176,11 @@ impl LunTable {
     #[inline]
     pub(super) fn get_mapped(&self, lun: Lun, unit: &Arc<Unit>) -> Option<&Slot> {
         self.get(lun).filter(|slot| Arc::ptr_eq(&slot.unit, unit))
+    }
+
+    /// Returns true if `lun` is mapped, but this daemon has not set up its LU yet.
+    pub(super) fn is_unready(&self, lun: Lun) -> bool {
+        self.unready.binary_search(&lun).is_ok()
     }
 
     /// Returns true if `lun` was read-only, or its LU read-only or out of service, when the table was loaded.
@@ -255,6 +263,10 @@ impl LunTable {
         for (lun, _) in &self.unscanned {
             wanted.remove(lun);
         }
+        self.unready = target.unready_of(&it_nexus.initiator().name).collect();
+        self.unready.retain(|lun| !wanted.contains_key(lun) && find(&self.unscanned, *lun).is_none());
+        self.unready.sort_unstable();
+        self.unready.dedup();
         self.generation = generation;
         // The forwarding daemon has already applied the host's QoS limits.
         let throttle = target.throttles.get(&it_nexus.initiator().name).filter(|_| via.is_none());
@@ -368,9 +380,14 @@ impl LunTable {
 
 impl SessionView for LunTable {
     fn visit(&self, each: &mut dyn FnMut(Lun, Option<&NexusLu>)) {
+        let mut unready = self.unready.iter().peekable();
         for (lun, slot) in &self.slots {
+            while let Some(earlier) = unready.next_if(|unready| *unready < lun) {
+                each(*earlier, None);
+            }
             each(*lun, Some(&slot.nexus));
         }
+        unready.for_each(|lun| each(*lun, None));
     }
 }
 

@@ -3,7 +3,7 @@
 //!
 //! * An ORDERED task starts once all older tasks and all HEAD OF QUEUE tasks on its LU have ended.
 //! * A SIMPLE task starts once all older ORDERED tasks and all HEAD OF QUEUE tasks on its LU have ended.
-//! * A HEAD OF QUEUE task starts immediately.
+//! * A HEAD OF QUEUE task starts immediately. While it waits for more than its data, it blocks only newer tasks.
 //!
 //! "Older" means a lower CmdSN. The daemon that the host is connected to enforces the order, also if it forwards, so a
 //! move cannot break it. While all tasks are SIMPLE, the only cost is a check for an empty list. Commands that access no
@@ -19,7 +19,7 @@ use lusd_block::lu::Unit;
 use lusd_sam::{Serial, TaskAttribute, TaskTag};
 
 use super::table::TaskTable;
-use super::task::{Task, Wait};
+use super::task::{State, Task, Wait};
 use crate::session::{AnnouncementGuard, Kind, Membership, SiblingTask};
 
 /// The session's ORDERED and HEAD OF QUEUE tasks. Ended tasks are removed lazily.
@@ -78,7 +78,7 @@ impl TaskOrder {
         let blocks = |unit: &Arc<Unit>, is_head: bool, command_sn: Serial| {
             task.is_for(unit) && (is_head || command_sn.is_before(task.command_sn))
         };
-        let mut own = self.own.iter().filter_map(|(tag, _)| table.get(*tag)).map(|(other, _)| other);
+        let mut own = self.own.iter().filter_map(|(tag, _)| table.get(*tag));
         let mut others =
             self.siblings.iter().map(|sibling| &sibling.announcement).filter(|other| !other.has_ended());
         let is_next = || {
@@ -87,8 +87,11 @@ impl TaskOrder {
             announced.all(AnnouncementGuard::is_next) && !has_older(task.command_sn, &task.unit, table)
         };
         task.attribute == TaskAttribute::HeadOfQueue
-            || !own.any(|other| {
-                blocks(&other.unit, other.attribute == TaskAttribute::HeadOfQueue, other.command_sn)
+            || !own.any(|(other, state)| {
+                // A HEAD OF QUEUE task that has not started may be waiting for the blocks or the memory of older ones.
+                let is_head = other.attribute == TaskAttribute::HeadOfQueue
+                    && !matches!(state, State::Waiting(wait, _) if *wait != Wait::DataOut);
+                blocks(&other.unit, is_head, other.command_sn)
             }) && !others.any(|other| blocks(&other.unit, other.kind == Kind::Head, other.command_sn))
                 && (task.attribute != TaskAttribute::Ordered || is_next())
     }

@@ -99,7 +99,5 @@ fn apply_header(task: &mut Task, header: ForwardHeader, cx: &TaskContext<'_, imp
     stamp.proof = Proof { time: local(header.clock), is_confirmation: header.is_confirmed };
     if !header.may_start_late || own.is_none() {
         (stamp.timeout_start, stamp.may_wait) = (stamp.timeout_start.min(stamp.proof.time), false);
-    } else if let Some(start) = stamp.timeout_start.checked_sub(Duration::from_secs(header.waited_s.into())) {
-        stamp.timeout_start = start;
     }
 }

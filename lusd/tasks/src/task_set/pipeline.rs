@@ -80,6 +80,11 @@ impl Tasks {
         let context = Context { lun, port: self.nexus.port(), session: &self.luns };
         let end = match lusd_scsi::plan(&command.cdb, &context, None).map(|plan| plan.step) {
             _ if self.nexus.returns_commands() => End::NotHere,
+            _ if lun.is_some_and(|lun| self.luns.is_unready(lun))
+                && !opcode::is_report_luns(&command.cdb) =>
+            {
+                Refusal::NoOwner.into()
+            }
             Err(check) => {
                 self.luns.note_rejected(lun, &command.cdb);
                 check.into()
@@ -209,6 +214,9 @@ impl Tasks {
         loop {
             if task.intake == Intake::Undecided {
                 self.accept(task, cx)?;
+            }
+            if task.lacks_slot {
+                self.claim_slot(task, cx)?;
             }
             if task.stamp.is_throttled {
                 return Err(Wait::Quota.into());

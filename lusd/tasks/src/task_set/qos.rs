@@ -7,20 +7,18 @@ use std::time::{Duration, Instant};
 
 use lusd_block::lu::Unit;
 use lusd_block::qos::{Account, Cost, Throttle};
-use lusd_sam::{TaskAttribute, TaskTag, Transport};
-use lusd_scsi::{AccessState, Lun, opcode};
+use lusd_sam::{TaskAttribute, TaskTag};
+use lusd_scsi::{AccessState, opcode};
 use smallvec::SmallVec;
 
-use super::context::TaskContext;
-use super::luns::LunTable;
 use super::table::TaskTable;
 use super::task::Task;
-use super::window::CommandWindowThrottle;
 
 /// An account without debt is closed after this long without a command.
 const ACCOUNT_IDLE_TIME: Duration = Duration::from_millis(250);
 
 /// The QoS state of one connection.
+#[derive(Default)]
 pub(super) struct Qos {
     /// The host's throttle, if the host has limits.
     host_throttle: Option<Arc<Throttle>>,
@@ -29,8 +27,6 @@ pub(super) struct Qos {
     queue: Vec<Demand>,
     /// Earliest time at which an account gets more quota.
     next_admission: Option<Instant>,
-    window: CommandWindowThrottle,
-    may_shrink_window: bool,
 }
 
 struct OpenAccount {
@@ -81,17 +77,6 @@ fn earliest(first: Option<Instant>, second: Option<Instant>) -> Option<Instant> 
 }
 
 impl Qos {
-    pub(super) fn new(may_shrink_window: bool) -> Self {
-        Self {
-            host_throttle: None,
-            accounts: Vec::new(),
-            queue: Vec::new(),
-            next_admission: None,
-            window: CommandWindowThrottle::default(),
-            may_shrink_window,
-        }
-    }
-
     pub(super) fn set_host_throttle(&mut self, throttle: Option<Arc<Throttle>>) {
         self.host_throttle = throttle;
     }
@@ -100,22 +85,6 @@ impl Qos {
     #[inline]
     pub(super) fn is_limited(&self, unit: &Unit) -> bool {
         unit.is_limited() || self.host_throttle.is_some()
-    }
-
-    /// Records that the session has used `lun`.
-    #[inline]
-    pub(super) fn record_use(&mut self, lun: Lun) {
-        self.window.record_use(lun);
-    }
-
-    /// Returns true if the session has used more than one LUN.
-    pub(super) fn uses_several_luns(&self) -> bool {
-        self.window.uses_several_luns()
-    }
-
-    #[inline]
-    pub(super) fn is_window_reduced(&self) -> bool {
-        self.window.is_reduced()
     }
 
     /// Returns the earliest time at which a task delayed by QoS may start.
@@ -128,11 +97,6 @@ impl Qos {
     #[inline]
     pub(super) fn is_idle(&self) -> bool {
         self.accounts.is_empty() && self.queue.is_empty()
-    }
-
-    /// Returns the number of throttled tasks whose LU has limits.
-    pub(super) fn throttled_by_lus(&self, table: &TaskTable) -> usize {
-        self.queue.iter().filter(|demand| demand.unit.is_limited() && table.has(demand.tag)).count()
     }
 
     /// Charges a task of `host` to the limits and returns false, or queues it for [`Qos::take_admitted`] and returns true.
@@ -211,37 +175,5 @@ impl Qos {
             due.is_some() || now < open.last_use + ACCOUNT_IDLE_TIME
         });
         admitted
-    }
-
-    /// Shrinks the command window after a command for `unit` was rejected. Does
-    /// nothing unless the LU or the host has QoS limits. If there are limits, they are assumed to be the cause: either
-    /// they rejected the command, or the commands that they delay have used up the buffer memory.
-    #[cold]
-    pub(super) fn shrink_window(&mut self, unit: &Unit, cx: &mut TaskContext<'_, impl Transport>) {
-        if self.may_shrink_window && self.is_limited(unit) {
-            self.window.shrink(cx.now, cx.proto);
-        }
-    }
-
-    /// Periodically grows a reduced command window.
-    #[inline]
-    pub(super) fn grow_window(
-        &mut self,
-        luns: &LunTable,
-        table: &TaskTable,
-        cx: &mut TaskContext<'_, impl Transport>,
-    ) {
-        if self.window.is_due_to_grow(cx.now) {
-            self.step_window(luns, table, cx);
-        }
-    }
-
-    #[cold]
-    fn step_window(&mut self, luns: &LunTable, table: &TaskTable, cx: &mut TaskContext<'_, impl Transport>) {
-        let slot = self.window.last_lun().and_then(|lun| luns.get(lun));
-        let is_limited = slot.is_some_and(|slot| slot.unit.is_limited()) || self.host_throttle.is_some();
-        // Count forwarded tasks as delayed, because the LU's owner may be holding them for QoS.
-        let has_delayed_tasks = !self.queue.is_empty() || table.iter().any(|(task, _)| task.plan.is_none());
-        self.window.grow(is_limited, has_delayed_tasks, cx.now, cx.proto);
     }
 }

@@ -1,10 +1,12 @@
 //! Starts a command at the daemon that serves its LU, and handles that daemon's response.
 //!
-//! This daemon answers REPORT TARGET PORT GROUPS and outlasts a failover, so it reports moves and resets itself. If the
-//! owner reports the same event, or the POWER ON of a nexus that is merely new there, the command is sent once more.
+//! This daemon answers INQUIRY and REPORT TARGET PORT GROUPS, and outlasts a failover. It therefore reports changes of
+//! their data, and resets, itself. If the owner reports the same event, or the POWER ON of a nexus that is merely new
+//! there, the command is sent once more.
 
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 use lusd_block::barrier::Arrival;
 use lusd_block::copy::RemoteAccess;
@@ -14,7 +16,9 @@ use lusd_block::shard::inbox::ForwardOutcome;
 use lusd_block::stale::limits::{ANSWER_REPORT_INTERVAL, RECORD_DELAY, copy_ping_age, usable_age};
 use lusd_block::stale::{Proof, is_older};
 use lusd_sam::{Command, CommandResult, TaskAttribute, Transport};
-use lusd_scsi::{Fault, Lun, SenseData, SenseKey, Status, UnitAttention, opcode};
+use lusd_scsi::{
+    AccessState, CheckCondition, Fault, Lun, Plan, SenseData, SenseKey, Status, Step, UnitAttention, opcode,
+};
 
 use super::attention::sense_of;
 use super::context::TaskContext;
@@ -22,10 +26,13 @@ use super::event::Lost;
 use super::state::Tasks;
 use super::task::{Attempt, End, Halt, State, Task, Wait};
 use crate::forward::copy::RemoteLu;
-use crate::forward::forwarder::{ForwardedCommand, Forwarder, OWNER_LOOKUP_TIMEOUT, is_remote};
+use crate::forward::forwarder::{ForwardedCommand, Forwarder, is_remote};
 use crate::forward::peer_session::PeerLogin;
 use crate::forward::wire::{MOVED, UNCONFIRMED, is_attention, is_returned, new_copy_isid, take_report};
 use crate::refusal::Refusal;
+
+/// The delay before a command that the owner had no room for is sent again.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 impl Tasks {
     /// Returns the session's forwarder if commands for `unit` should be forwarded. A command is forwarded at most once.
@@ -79,11 +86,9 @@ impl Tasks {
     #[cold]
     pub(super) fn may_forward(&self, task: &Task, cx: &TaskContext<'_, impl Transport>) -> bool {
         // Every daemon gives the same response to discovery commands, and some hosts send them while an LU has no owner.
-        let is_for_owner = self.forwarder(&task.unit, cx).is_some_and(|forwarder| {
-            !opcode::is_discovery(&task.cdb)
-                && !forwarder.is_owner_lost(&task.unit, task.wire_lun(), &task.cdb)
-                && !self.has_path_attention(task)
-        });
+        let is_for_owner = self.forwarder(&task.unit, cx).is_some()
+            && !opcode::is_discovery(&task.cdb)
+            && !self.has_path_attention(task);
         if let Some(membership) =
             self.nexus.membership().filter(|_| is_for_owner && opcode::is_read_or_write(&task.cdb))
         {
@@ -136,15 +141,12 @@ impl Tasks {
             is_repeatable: !may_change,
             proof: task.stamp.proof,
             arrival: task.stamp.arrival,
-            timeout_start: task.stamp.timeout_start,
-            // A host that fails a path check stops using the path, and for longer than a failover takes.
-            timeout: if is_path_check { OWNER_LOOKUP_TIMEOUT } else { cx.wait_max(&task.stamp) },
+            // If the owner has left, other disks may need the task's place in the window.
+            deadline: self.competes_for_slot(task, cx).then(|| cx.now + cx.stall_bound()),
             ordered_until: may_change.then(|| cx.now + cx.stall_bound()),
             cancel: Rc::clone(&cancel),
         };
-        if may_change {
-            self.next_report.get_or_insert(cx.now + ANSWER_REPORT_INTERVAL);
-        }
+        self.next_report.get_or_insert_with(|| cx.now + ANSWER_REPORT_INTERVAL);
         let (fault, is_overtaken) = Default::default();
         task.attempt = Some(Box::new(Attempt {
             sent: cx.now,
@@ -246,10 +248,19 @@ impl Tasks {
                 task.attempt.iter_mut().for_each(|attempt| attempt.needs_answer = true);
                 self.restart(&mut task, cx)
             }
+            // The host may not retry often enough, and no other disk needs the command's place in the window.
+            ForwardOutcome::Response(answer)
+                if answer.status == Status::TaskSetFull as u8
+                    && !self.window.is_shared()
+                    && !task.is_overtaken() =>
+            {
+                task.unit.forward_progress.note_wait(cx.now);
+                drop(task.take_ticket());
+                self.wait(task, Wait::Retry(cx.now + RETRY_DELAY), cx);
+                return Ok(());
+            }
             ForwardOutcome::Response(answer) => {
-                if [Status::TaskSetFull as u8, Status::Busy as u8].contains(&answer.status) {
-                    self.qos.shrink_window(&task.unit, cx);
-                } else if answer.status == Status::Good as u8
+                if answer.status == Status::Good as u8
                     && task.write_len > 0
                     && opcode::is_read_or_write(&task.cdb)
                 {
@@ -257,8 +268,11 @@ impl Tasks {
                 }
                 Err(End::Relayed(answer))
             }
-            // The local sense data of TEST UNIT READY reports the state of the path.
-            ForwardOutcome::NoOwner if opcode::is_test_unit_ready(&task.cdb) => self.plan_here(&mut task, cx),
+            ForwardOutcome::NotReady(state) => self.answer_without_owner(&mut task, state, cx),
+            ForwardOutcome::Expired => {
+                task.lacks_slot = true;
+                self.restart(&mut task, cx)
+            }
             ForwardOutcome::NoOwner => Err(Refusal::NoOwner.into()),
             ForwardOutcome::Cancelled => Err(Refusal::Aborted.into()),
             ForwardOutcome::ExecuteLocally if !task.is_overtaken() => Ok(()),
@@ -267,11 +281,26 @@ impl Tasks {
         match next {
             Ok(()) => {
                 drop(task.take_ticket());
+                task.stamp.timeout_start = cx.now;
                 self.resume(task, cx);
             }
             Err(end) => self.end(task, end, cx),
         }
         Ok(())
+    }
+
+    /// Plans a command that this daemon can answer itself, such as MODE SENSE. Any other gets the sense data of `state`.
+    fn answer_without_owner(
+        &self,
+        task: &mut Task,
+        state: AccessState,
+        cx: &mut TaskContext<'_, impl Transport>,
+    ) -> Result<(), End> {
+        match self.plan(task, cx) {
+            Ok(()) if matches!(task.plan, Some(Plan { step: Step::Reply(_), .. })) => Ok(()),
+            Err(End::Check(check)) if check.code.key != SenseKey::NotReady => Err(check.into()),
+            _ => Err(state.code().map_or(Refusal::NoOwner.into(), |code| CheckCondition::new(code).into())),
+        }
     }
 
     /// Prepares a task that the owner has not started for another attempt, unless this daemon has a unit attention for it.
@@ -297,6 +326,9 @@ impl Tasks {
             .filter(|sense| sense.has_key(SenseKey::UnitAttention));
         let is_first = (is_good || attention.is_some()) && slot.nexus.take_power_on(&task.unit.scsi);
         let is = |kind: UnitAttention| attention.is_some_and(|sense| sense.has_code(kind.code()));
+        if is(UnitAttention::InquiryDataHasChanged) {
+            return true;
+        }
         if !is(UnitAttention::PowerOn) && !is(UnitAttention::AsymmetricAccessStateChanged) {
             return knows_reset
                 && !is_first
@@ -320,9 +352,8 @@ impl Tasks {
         let controller = self.nexus.origin().controller();
         let may_report =
             !self.nexus.has_had_siblings() && !controller.is_some_and(|controller| controller.has_ended());
-        let (mut reported, mut next_report) = (Vec::<&Arc<Unit>>::new(), None);
+        let mut reported = Vec::<&Arc<Unit>>::new();
         for (task, attempt) in self.attempts().filter(|(task, _)| task.may_change()) {
-            next_report = Some(cx.now + ANSWER_REPORT_INTERVAL);
             if cx.is_overdue(attempt.sent) && opcode::is_read_or_write(&task.cdb) {
                 task.unit.forward_progress.note_wait(cx.now);
             }
@@ -349,6 +380,8 @@ impl Tasks {
                 ));
             }
         }
-        self.next_report = next_report;
+        let is_forwarding = self.attempts().next().is_some();
+        self.next_report = is_forwarding.then(|| cx.now + ANSWER_REPORT_INTERVAL);
+        self.set_aside_hung_buffers(cx);
     }
 }

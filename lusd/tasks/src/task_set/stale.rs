@@ -16,7 +16,7 @@ use lusd_scsi::{Plan, Step};
 use super::context::TaskContext;
 use super::luns::Slot;
 use super::state::Tasks;
-use super::task::{End, Halt, Intake, State, Task, Wait};
+use super::task::{End, Halt, State, Task, Wait};
 use super::waiting::SCAN_INTERVAL;
 use crate::forward::wire::is_copy_isid;
 use crate::refusal::Refusal;
@@ -219,9 +219,9 @@ impl Tasks {
             self.check_order_from(late_from);
             // A host sends no data for a command that it has given up.
             let must_precede = late_from <= cx.now
-                && (other.intake == Intake::Complete || !self.nexus.faces_host())
+                && (other.may_have_data() || !self.nexus.faces_host())
                 && other.is_for(&task.unit)
-                && other.command_sn.is_before(task.command_sn)
+                && other.is_older_than(task)
                 && other.blocks().iter().any(|range| blocks.iter().any(|own| own.overlaps(range)));
             match (state, &other.attempt) {
                 // The change may run at the owner for long, and the owner keeps the order. It must only not be sent again.

@@ -13,6 +13,7 @@ use super::request_limit::RequestLimit;
 use super::stats::Unsent;
 use super::table::TaskTable;
 use super::watches::Watches;
+use super::window::CommandWindow;
 
 /// The SCSI state of one connection: its LUNs and its outstanding tasks.
 pub struct Tasks {
@@ -20,6 +21,7 @@ pub struct Tasks {
     pub(super) luns: LunTable,
     pub(super) table: TaskTable,
     pub(super) qos: Qos,
+    pub(super) window: CommandWindow,
     pub(super) order: TaskOrder,
     pub(super) jobs: Jobs,
     pub(super) management: Management,
@@ -30,8 +32,8 @@ pub struct Tasks {
     pub(super) first_late: Cell<Instant>,
     /// When a lack of memory first paused reading, since the connection last caught up with its input.
     pub(super) paused_since: Option<Instant>,
-    /// When the waiting tasks are next checked for timeouts.
+    /// When the waiting tasks are next scanned.
     pub(super) next_scan: Instant,
-    /// When the owners of forwarded changes are next told that the host still answers. `None` without such changes.
+    /// When the owners of forwarded changes are next told that the host still answers. `None` without forwarded tasks.
     pub(super) next_report: Option<Instant>,
 }

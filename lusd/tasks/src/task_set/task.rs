@@ -13,7 +13,7 @@ use lusd_block::stale::{ALL_BLOCKS, LU_STATE, blocks_of};
 use lusd_block::stats::io::Kind;
 use lusd_block::work::{TaskStamp, Work};
 use lusd_sam::{Cdb, CommandResult, ScsiCommand, Serial, TaskAttribute, TaskTag};
-use lusd_scsi::{CheckCondition, Fault, Lun, MAX_TRANSFER_BYTES, Plan, Range, Step, opcode};
+use lusd_scsi::{CheckCondition, Fault, Lun, MAX_TRANSFER_BYTES, Plan, Range, Status, Step, opcode};
 use smallvec::{SmallVec, smallvec};
 
 use crate::refusal::Refusal;
@@ -43,6 +43,10 @@ pub(super) struct Task {
     pub(super) charge: Option<Charge>,
     /// Bytes of buffer memory that the task has yet to reserve.
     pub(super) missing: usize,
+    /// True if the task has had backlog in place of its buffer. Its unsolicited data may then have arrived unreported.
+    pub(super) had_backlog: bool,
+    /// True if the task must claim its place in the command window before it goes on.
+    pub(super) lacks_slot: bool,
     /// The last attempt to forward the command.
     pub(super) attempt: Option<Box<Attempt>>,
 }
@@ -113,6 +117,8 @@ impl State {
 pub(super) enum Wait {
     /// Memory for unsolicited data. The connection reads no input meanwhile.
     Input,
+    /// A place in the part of the command window that LUs without an owner may take.
+    Slot,
     /// QoS quota.
     Quota,
     /// Memory for a read buffer or for solicited data.
@@ -120,6 +126,8 @@ pub(super) enum Wait {
     DataOut,
     /// The refresh of the image size with this number, so that READ CAPACITY gives the same size on every path.
     Capacity(u64),
+    /// This time, at which a command is sent again that the owner had no room for.
+    Retry(Instant),
     /// An ORDERED or HEAD OF QUEUE task, or a reset that the host has sent earlier.
     Order,
     /// This older task of the connection on the same blocks, which is a late change or waits at the gate.
@@ -163,6 +171,15 @@ pub(super) enum End {
     Returned(Wait),
     /// No response.
     Silent,
+}
+
+impl End {
+    pub(super) fn is_good(&self) -> bool {
+        match self {
+            Self::Relayed(answer) => answer.status == Status::Good as u8,
+            end => matches!(end, Self::Good(_) | Self::Data(_)),
+        }
+    }
 }
 
 /// The reason why a task does not reach the next step.
@@ -221,6 +238,8 @@ impl Task {
             data: Bytes::new(),
             charge: None,
             missing: 0,
+            had_backlog: false,
+            lacks_slot: false,
             attempt: None,
         }
     }
@@ -254,7 +273,9 @@ impl Task {
     /// Adds memory. That for the buffer replaces the task's backlog.
     #[inline]
     pub(super) fn add_charge(&mut self, more: Charge) {
-        if !more.is_backlog() {
+        if more.is_backlog() {
+            self.had_backlog = true;
+        } else {
             self.missing -= more.bytes();
         }
         self.charge = Some(match self.charge.take() {
@@ -284,6 +305,20 @@ impl Task {
 
     pub(super) fn is_for(&self, unit: &Arc<Unit>) -> bool {
         Arc::ptr_eq(&self.unit, unit)
+    }
+
+    pub(super) fn is_older_than(&self, other: &Self) -> bool {
+        self.command_sn.is_before(other.command_sn)
+    }
+
+    /// Returns true if the host need not send anything more for the task to start.
+    pub(super) fn may_have_data(&self) -> bool {
+        self.intake == Intake::Complete || self.had_backlog && self.write_len <= self.unsolicited_len
+    }
+
+    /// Returns true for the commands that a healthy disk completes quickly.
+    pub(super) fn is_brief(&self) -> bool {
+        opcode::is_read_or_write(&self.cdb) || opcode::is_test_unit_ready(&self.cdb)
     }
 
     pub(super) fn is_copy(&self) -> bool {

@@ -1,8 +1,7 @@
-//! Holds the tasks that cannot start, retries them, and refuses them after a timeout. See
-//! doc/internals/decisions/0009-late-commands.md.
+//! Holds the tasks that cannot start, and retries them. See doc/internals/decisions/0021-one-rule-for-waiting.md.
 //!
-//! A task is retried when the thing that it waits for has changed, and by a periodic scan. The scan covers the timeouts
-//! and the changes that nothing signals, such as the end of a shard's stall.
+//! A task is retried when the thing that it waits for has changed, and by a periodic scan. The scan covers the changes
+//! that nothing signals, such as the end of a shard's stall.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -23,30 +22,29 @@ pub(super) const SCAN_INTERVAL: Duration = Duration::from_millis(100);
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Tasks {
-    /// Returns the refusal for a task that has waited too long.
+    /// Returns the refusal for a task whose wait endangers data. A wait for Ceph or for a resource has no limit.
     fn timeout(&self, task: &Task, wait: Wait, cx: &TaskContext<'_, impl Transport>) -> Option<Refusal> {
-        let (stamp, has_expired) = (&task.stamp, cx.has_expired(&task.stamp));
+        let stamp = &task.stamp;
         match wait {
             // The unread input behind the command must not become late.
             Wait::Input => {
                 let proven = if self.nexus.faces_host() { stamp.proof.time } else { cx.since };
                 let since = proven.max(self.paused_since?);
-                is_older(since, input_pause_max(cx.stall_bound()), cx.now).then_some(Refusal::Memory)
+                is_older(since, input_pause_max(cx.stall_bound()), cx.now).then(|| self.memory_refusal(cx))
             }
-            Wait::Quota => has_expired.then_some(Refusal::Qos),
-            Wait::Memory => (has_expired || task.withholds_memory(cx)).then_some(Refusal::Memory),
-            Wait::DataOut | Wait::Capacity(_) | Wait::Order => None,
+            Wait::Role | Wait::Host if self.nexus.profile().abandons_whole_paths => {
+                is_older(stamp.timeout_start, cx.wait_max(stamp), cx.now).then_some(Refusal::NoAnswer)
+            }
             // An iSCSI host that ignores pings can only prove itself by acknowledging a refusal.
             Wait::Role | Wait::Host => {
-                let is_silent = cx.is_overdue(stamp.timeout_start.max(cx.since))
-                    && !self.nexus.profile().abandons_whole_paths;
-                (has_expired || is_silent).then_some(Refusal::NoAnswer)
+                cx.is_overdue(stamp.timeout_start.max(cx.since)).then_some(Refusal::NoAnswer)
             }
-            // Without a response the host would abort the command, and may stop its whole session to do so.
-            Wait::Behind(_) | Wait::Gate(_) => {
-                let hangs = cx.is_overdue(stamp.timeout_start) && task.unit.slow_ops.is_unresponsive();
-                (has_expired || hangs).then_some(Refusal::Blocked)
-            }
+            _ if stamp.may_wait || !cx.is_overdue(stamp.timeout_start) => None,
+            // The command's forwarder relies on the stall bound.
+            Wait::Quota => Some(Refusal::Qos),
+            Wait::Memory => Some(Refusal::Memory),
+            Wait::Behind(_) | Wait::Gate(_) => Some(Refusal::Blocked),
+            Wait::Slot | Wait::DataOut | Wait::Capacity(_) | Wait::Retry(_) | Wait::Order => None,
         }
     }
 
@@ -59,7 +57,8 @@ impl Tasks {
                     task.unit.is_size_refreshed(refresh) || now >= task.stamp.accepted + REFRESH_TIMEOUT
                 }
                 Wait::Order if self.nexus.shares_session() => true,
-                Wait::Order => is_scan || progress != self.table.progress,
+                Wait::Retry(time) => now >= time,
+                Wait::Slot | Wait::Order => is_scan || progress != self.table.progress,
                 Wait::Behind(older) => match self.table.get(older) {
                     Some((_, State::Waiting(..))) => false,
                     Some((_, State::Forwarded)) => is_scan,
@@ -74,9 +73,9 @@ impl Tasks {
         }
     }
 
-    /// Lets a task wait, unless it has waited too long.
+    /// Lets a task wait, unless that endangers data.
     #[inline(never)]
-    pub(super) fn wait(&mut self, mut task: Task, wait: Wait, cx: &mut TaskContext<'_, impl Transport>) {
+    pub(super) fn wait(&mut self, task: Task, wait: Wait, cx: &mut TaskContext<'_, impl Transport>) {
         let needs_host = matches!(wait, Wait::Role | Wait::Host);
         if needs_host && self.nexus.returns_commands() {
             return self.end(task, End::Returned(wait), cx);
@@ -86,10 +85,6 @@ impl Tasks {
         }
         if needs_host {
             self.ask_host(&task, wait, cx);
-        }
-        // The wait for an ORDERED task does not count towards later timeouts.
-        if wait == Wait::Order && self.nexus.faces_host() && task.attempt.is_none() {
-            task.stamp.timeout_start = cx.now;
         }
         // Of the tasks that need the same blocks, only the oldest watches the gate.
         let wait = if let Wait::Gate(_) = wait {
@@ -139,11 +134,19 @@ impl Tasks {
         self.retry_blocked(is_scan, cx);
     }
 
-    /// Ends the tasks that have waited too long, and watches the blocks of waiting changes.
+    /// Ends the tasks that may wait no longer, and watches the blocks of waiting changes.
     #[cold]
     fn scan(&mut self, cx: &mut TaskContext<'_, impl Transport>) {
         self.next_scan = cx.now + SCAN_INTERVAL;
         self.watches.0.retain(|(tag, _)| self.table.has(*tag));
+        self.set_aside_hung_buffers(cx);
+        self.reclaim_backlog(cx);
+        for (task, state) in self.table.iter_mut() {
+            // The time to answer a ping begins when the other waits are over.
+            if task.stamp.may_wait && !matches!(state, State::Waiting(Wait::Role | Wait::Host, _)) {
+                task.stamp.timeout_start = cx.now;
+            }
+        }
         for tag in self.table.select(|_, state| matches!(state, State::Waiting(..))) {
             let Some((task, State::Waiting(wait, _))) = self.table.get(tag) else { continue };
             let end = match wait {
@@ -183,9 +186,6 @@ impl Tasks {
                 && ordered.as_ref().is_some_and(|unit| task.is_for(unit))
             {
                 *progress = before;
-                if self.nexus.faces_host() && task.attempt.is_none() {
-                    task.stamp.timeout_start = cx.now;
-                }
                 continue;
             }
             match self.table.take(tag) {

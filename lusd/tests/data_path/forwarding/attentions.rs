@@ -1,8 +1,10 @@
 //! After an LU handover, each session gets exactly one unit attention, even if the forwarder and the new owner both
-//! have one pending for that session.
+//! have one pending for that session. An abort loses none.
+
+use std::sync::atomic::Ordering::SeqCst;
 
 use super::{Cluster, DAEMONS, drain_sense_codes, write};
-use crate::gateway::{HOST, OTHER_HOST, TARGET, limits};
+use crate::gateway::{HOST, OTHER_HOST, TARGET, limits, until};
 use crate::initiator::{Command, pattern, tmf};
 
 const STATE_CHANGED: (u8, u8, u8) = (6, 0x2a, 6);
@@ -85,4 +87,38 @@ fn cold_reset_at_the_owner_gives_a_forwarded_host_the_power_on_unit_attention() 
     let mut other = cluster.gateways[0].session_of(OTHER_HOST, "");
     assert_eq!(other.tmf(tmf::TARGET_COLD_RESET, 0), 0);
     assert_eq!(host.run(&Command::test_unit_ready()).code(), (6, 0x29, 0));
+}
+
+/// The write takes the unit attention when it arrives, but its response must wait for the unsolicited data.
+#[test]
+fn unit_attention_stays_pending_if_its_write_is_aborted_before_its_data() {
+    for at in [0, 1] {
+        let cluster = Cluster::start(&limits());
+        let mut host = cluster.gateways[at].session_of(HOST, "InitialR2T=No\0");
+        assert_eq!(cluster.gateways[0].session_of(OTHER_HOST, "").tmf(tmf::LOGICAL_UNIT_RESET, 0), 0);
+        let partial = Command { immediate: 512, unsolicited: 3584, ..Command::write(0, &pattern(1, 4096)) };
+        let tag = host.submit_without_unsolicited(&partial);
+        host.assert_quiet();
+        host.abort(0, tag);
+        assert_eq!(drain_sense_codes(&mut host), [(6, 0x29, 3)], "at {at}");
+    }
+}
+
+#[test]
+fn unit_attention_stays_pending_if_the_owners_response_crosses_an_abort() {
+    let request_sense = Command { reads: 18, ..Command::new(&[0x03, 0, 0, 0, 18]) };
+    for command in [write(0, 1), request_sense] {
+        let cluster = Cluster::start(&limits());
+        let mut host = cluster.gateways[1].session();
+        cluster.units[0].scsi.set_capacity_bytes(32 << 20);
+        cluster.delay_forwarding(1, true);
+        let tag = host.submit(&command);
+        until("the command is on the link", || cluster.network.has_delayed.load(SeqCst));
+        let abort = host.submit_tmf(tmf::ABORT_TASK, 0, tag);
+        host.ping();
+        cluster.delay_forwarding(1, false);
+        assert_eq!(host.tmf_answer(abort), 0);
+        assert!(host.is_outstanding(tag));
+        assert_eq!(drain_sense_codes(&mut host), [(6, 0x2a, 9)], "CAPACITY DATA HAS CHANGED");
+    }
 }

@@ -1,5 +1,9 @@
 //! Forwarded commands that wait for buffer memory.
 
+use lusd_block::admission::{Disk, Need};
+use lusd_block::memory::ConnectionMemory;
+use lusd_tasks::refusal::Refusal;
+
 use super::*;
 
 fn limits_for_three_commands() -> Limits {
@@ -63,31 +67,22 @@ fn forwarded_writes_succeed_if_the_lus_rados_pool_is_set_while_they_wait_for_mem
 }
 
 #[test]
-fn forwarded_writes_get_busy_while_hung_writes_hold_their_connections_buffer_memory() {
+fn forwarded_writes_wait_while_hung_writes_hold_their_connections_buffer_memory() {
     let cluster = Cluster::start(&limits_for_three_commands());
+    // A late write must be newer than the disk's owner.
+    clock::pass(Duration::from_millis(100));
     let mut host = cluster.gateways[1].session();
     cluster.hang.begin(0..u64::MAX);
-    let begun = clock::now();
-    for i in 0..8 {
-        host.submit(&Command::write(i * 1024, &pattern(1, LARGE)));
-    }
-    for _ in 0..5 {
-        assert_eq!(clock::coarsely(|| host.any_answer()).1.status, 0x08, "BUSY");
-        assert!((24..26).contains(&clock::since(begun).as_secs()), "{:?}", clock::since(begun));
-    }
+    let writes = Vec::from_iter((0..8).map(|i| host.submit(&Command::write(i * 1024, &pattern(1, LARGE)))));
+    crate::waiting::stay(&mut host, 26);
     // ABORT TASK succeeds for a read or write that is waiting for buffer memory at the forwarder.
     for command in [Command::read(0, 256), Command::write(0, &pattern(1, LARGE))] {
-        // After the host's silence, the target cannot tell how long input has waited in the socket. Ping and wait until
-        // it polls the socket, or the next command would seem older than the stall bound and get BUSY.
-        for _ in 0..2 {
-            host.ping();
-            clock::pass(POLL_DELAY);
-        }
         let waits = host.submit(&command);
         host.assert_quiet();
         assert_eq!(host.abort(0, waits), 0);
     }
     cluster.end_hang(0);
+    writes.into_iter().for_each(|write| drop(host.answer(write).good()));
 }
 
 /// The default limits, scaled down by 2. The writes hang until all have arrived.
@@ -119,25 +114,40 @@ fn full_window_of_large_writes_waits_for_memory_at_the_owner_and_at_a_forwarder(
     }
 }
 
+/// The newer reads could take all of the connection's memory, and then wait for the write.
 #[test]
-fn write_waits_for_memory_beyond_the_timeout_while_older_ones_succeed() {
+fn ordered_write_that_lacks_memory_is_not_deadlocked_by_newer_reads() {
     for daemon in [0, 1] {
         let cluster = Cluster::start(&limits_for_three_commands());
-        // A late write must be newer than the disk's owner.
-        clock::coarsely(|| clock::pass(Duration::from_secs(1)));
         let mut host = cluster.gateways[daemon].session();
-        host.answers_r2t = false;
-        for i in 0..20 {
-            host.submit(&Command::write(i * 1024, &pattern(i, LARGE)));
-        }
-        for _ in 0..20 {
-            clock::coarsely(|| clock::pass(Duration::from_secs(2)));
-            host.assert_quiet();
-            let r2t = host.r2ts.remove(0);
-            host.answer_r2t(&r2t);
-            host.answer(r2t.tag()).good();
-        }
+        cluster.hang.begin(0..u64::MAX);
+        let mut tags = vec![host.submit(&Command::write(0, &pattern(1, 2 * LARGE)))];
+        host.assert_stays_quiet();
+        tags.push(host.submit(&Command::write(4096, &pattern(2, 4 * LARGE)).ordered()));
+        tags.extend((0..64).map(|_| host.submit(&Command::read(0, 64))));
+        host.assert_quiet();
+        cluster.end_hang(0);
+        tags.into_iter().for_each(|tag| drop(host.answer(tag).good()));
     }
+}
+
+/// The owner has a quarter of the forwarder's memory, and refuses most of the writes.
+#[test]
+fn forwarder_repeats_the_writes_that_the_owner_has_no_memory_for() {
+    let cluster =
+        Cluster::start(&crate::waiting::real_limits().with(|limits| limits.buffers.total = 8 << 20));
+    clock::pass(Duration::from_millis(100));
+    let mut host = cluster.gateways[1].session();
+    host.run(&Command::read(0, 8)).good();
+    cluster.hang.begin(0..u64::MAX);
+    let write = |i: u32| Command::write(i * 128, &pattern(i, 64 << 10)).all_immediate();
+    let writes = Vec::from_iter((0..64).map(|i| host.submit(&write(i))));
+    crate::waiting::stay(&mut host, 6);
+    assert!(cluster.gateways[0].service.tasks.refusals.count(Refusal::MemoryBacklog) > 0);
+    host.assert_quiet();
+    cluster.end_hang(0);
+    writes.into_iter().for_each(|write| drop(host.answer(write).good()));
+    assert!(host.run(&Command::read(63 * 128, 128)).good().data == write(63).data);
 }
 
 #[test]
@@ -270,6 +280,27 @@ fn full_queues_get_no_refusal_during_an_ordinary_failover() {
         host.ping();
         host.assert_quiet();
     }
+}
+
+/// Other hosts hold all the memory that large commands and their unsolicited data can get.
+#[test]
+fn small_commands_get_memory_at_once_while_large_ones_wait() {
+    let cluster = scaled_down_cluster();
+    let gateway = &cluster.gateways[1];
+    let mut quiet = session_with_small_burst(gateway, 100);
+    let share = ConnectionMemory::new(gateway.service.tasks.memory.clone(), usize::MAX).of(None).clone();
+    let backlog = Need::Backlog { bytes: SMALL_BURST, may_pause: false };
+    let mut held = Vec::from_iter(std::iter::from_fn(|| share.try_charge(LARGE)));
+    held.extend(std::iter::from_fn(|| share.charge(backlog, Disk::Ready).ok()));
+    held.extend(share.try_reserve(0));
+    let large = quiet.submit(&Command::read(0, (LARGE / 512) as u16).on(1));
+    for _ in 0..200 {
+        quiet.run(&Command::read(0, 8).on(1)).good();
+    }
+    quiet.run(&Command::write(0, &pattern(1, 4096)).on(1)).good();
+    assert!(quiet.is_outstanding(large));
+    drop(held);
+    quiet.answer(large).good();
 }
 
 /// No timeout ends these connections, as for hosts that read just fast enough to avoid one.

@@ -5,6 +5,8 @@ use std::time::Duration;
 use lus_load::nvme::connection::{Controller, Parameters};
 use lus_load::nvme::field;
 use lus_load::nvme::request::{Request, op};
+use lusd_scsi::AccessState;
+use lusd_tasks::forward::PARTITION_TIMEOUT;
 
 use super::host::{Host, OPTIMIZED, read, read_until_closed, status, write};
 use super::{FORWARDER, Fabric, HOST, OWNER, parameters};
@@ -139,10 +141,12 @@ fn host_without_ana_loses_its_controller_instead_of_getting_a_path_error() {
     let fabric = Fabric::start();
     let mut host = fabric.host(OWNER);
     host.admin(Request::set_feature(0x0b, 1 << 8));
-    fabric.hang_write(&mut host);
-    clock::coarsely(|| clock::pass(Duration::from_secs(28)));
+    let cluster = &fabric.cluster;
+    drop(cluster.gateways[OWNER].runtime.block_on(cluster.units[OWNER].stop(AccessState::Standby)));
+    cluster.report_partition(true);
+    host.submit(write(0, &[1; 512]));
+    clock::coarsely(|| clock::pass(2 * PARTITION_TIMEOUT));
     assert!(read_until_closed(&host.io.stream).is_empty());
-    fabric.assert_waits_for_hung_write(&mut fabric.host(OWNER));
 }
 
 #[test]

@@ -62,3 +62,20 @@ fn full_queue_waits_at_the_owners_gate_although_another_namespace_is_idle() {
         assert_eq!(host.wait(id).status, 0);
     }
 }
+
+#[test]
+fn commands_for_a_controllers_only_namespace_wait_without_a_limit() {
+    for daemon in [OWNER, FORWARDER] {
+        let mut fabric = Fabric::start();
+        fabric.namespaces.truncate(1);
+        fabric.publish(|_| {});
+        let mut host = fabric.host(daemon);
+        let ids = [fabric.hang_write(&mut host), host.submit(write(100, &[2; 512]))];
+        for _ in 0..3 {
+            clock::coarsely(|| host.serve_for(Duration::from_secs(10)));
+            host.controller.keep_alive().unwrap();
+        }
+        fabric.cluster.end_hang(OWNER);
+        assert_eq!(ids.map(|id| host.wait(id).status), [0; 2], "at daemon {daemon}");
+    }
+}

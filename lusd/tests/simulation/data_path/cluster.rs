@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lus_map::{Limits, LuId};
+use lusd_block::admission::SMALL_BYTES;
 use lusd_block::lu::Unit;
 use lusd_block::memory::{Charge, ConnectionMemory};
 use lusd_block::service::BlockService;
@@ -235,9 +236,10 @@ impl Cluster {
         let (tasks, mut charges) = (&self.daemons[daemon].tasks, Vec::new());
         for pool in [&tasks.memory, &tasks.peer_memory] {
             let share = ConnectionMemory::new(pool.clone(), usize::MAX).of(None).clone();
-            let take =
-                |bytes| if is_total { share.try_charge(bytes) } else { share.try_charge_deferrable(bytes) };
-            charges.extend((0..30).rev().filter_map(|shift| take(1 << shift)));
+            let take = |bytes| std::iter::repeat_n(bytes, 1 << 12).map_while(|bytes| share.try_charge(bytes));
+            // Only small buffers get the last of the memory.
+            let smallest = if is_total { 0 } else { SMALL_BYTES.ilog2() + 1 };
+            charges.extend((smallest..30).rev().flat_map(|shift| take(1 << shift)));
             charges.extend(self.sim.chance(700).then(|| share.try_reserve(0)).flatten());
         }
         charges
