@@ -1,6 +1,9 @@
 //! The CLI's connection to the cluster: one RADOS client, and access to the objects in the LUS pool.
 
-use lus_map::sessions::LiveSessions;
+mod logins;
+mod records;
+mod secrets;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,15 +11,8 @@ use std::time::Duration;
 use lus_map::access::{REMEMBERED_OBJECT, Remembered, revoked_lus};
 use lus_map::ok_to_stop::UnresponsiveDaemons;
 use lus_map::operation::Operation;
-use lus_map::secrets::{CHALLENGE_KEY_BYTES, SECRETS_NAMESPACE};
-use lus_map::{
-    Change, ClientAddr, Epoch, Increment, InstanceKey, Iqn, Lease, Logins, LuId, LuRecord, LusMap, Origin,
-    Refusal, Secrets, SecretsChangeError, Timestamp,
-};
-use lus_map_store::{
-    LoginStore, MapStore, NotifyOutcome, NotifyReply, RecordStore, RecordWrite, SecretStore, SecretsError,
-    StoreError,
-};
+use lus_map::{Change, ClientAddr, Epoch, Increment, InstanceKey, Lease, LusMap, Origin, Refusal, Timestamp};
+use lus_map_store::{MapStore, NotifyOutcome, RecordStore, StoreError};
 use lusd_ceph::{Cluster, ClusterOptions, Errno};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
@@ -35,10 +31,6 @@ const MANAGER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Timeout for shutting down the RADOS client.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// Maximum attempts to remove an LU's record (the RADOS object that names its owner). Removal can race with the owning
-/// daemon, which writes the record once more when it releases the LU.
-const RECORD_ATTEMPTS: u32 = 8;
 
 /// A connection to the cluster, with access to the LUS map and the per-LU state in RADOS (LU records).
 pub(crate) struct Session {
@@ -457,154 +449,6 @@ impl Session {
         Some(asked.ok()?.map(|(answer, _)| answer))
     }
 
-    /// Reads the login records of `targets`, which show which hosts are logged in to which daemons. Those hosts may
-    /// still have devices for LUNs that were unmapped.
-    ///
-    /// # Errors
-    /// The login records cannot be read.
-    pub(crate) async fn logins(&self, targets: &[Iqn]) -> Result<Logins> {
-        Ok(waiting("the login records", self.login_store().read(targets)).await?)
-    }
-
-    /// Reads the sessions that are open now.
-    ///
-    /// # Errors
-    /// The login records cannot be read.
-    pub(crate) async fn live_sessions(&self) -> Result<LiveSessions> {
-        Ok(waiting("the login records", self.login_store().read_live()).await?)
-    }
-
-    /// Like [`logins`](Self::logins), but includes the open sessions.
-    ///
-    /// # Errors
-    /// The login records cannot be read.
-    pub(crate) async fn logins_and_sessions(&self, targets: &[Iqn]) -> Result<Logins> {
-        Ok(waiting("the login records", self.login_store().read_with_sessions(targets)).await?)
-    }
-
-    /// Like [`logins_and_sessions`](Self::logins_and_sessions), but also includes hosts that have logged out.
-    ///
-    /// # Errors
-    /// The login records cannot be read.
-    pub(crate) async fn logins_and_logouts(&self, targets: &[Iqn]) -> Result<Logins> {
-        Ok(waiting("the login records", self.login_store().read_with_logouts(targets)).await?)
-    }
-
-    /// Access to the stored logins, which show which hosts are logged in to which daemons.
-    pub(crate) fn login_store(&self) -> LoginStore {
-        LoginStore::new(self.store.objects())
-    }
-
-    /// Access to the LU records: one RADOS object per LU, which names the daemon that holds the LU.
-    pub(crate) fn records(&self) -> RecordStore {
-        self.records.clone()
-    }
-
-    /// Reads an LU's record, the RADOS object that shows which daemon holds the LU. Returns `None` if no daemon has
-    /// created it yet.
-    ///
-    /// # Errors
-    /// The record cannot be read.
-    pub(crate) async fn record(&self, lu: &LuId) -> Result<Option<LuRecord>> {
-        Ok(self.records.read(lu).await?)
-    }
-
-    /// Deletes an LU's record (the RADOS object that names its owner) after the LU was removed from the map.
-    ///
-    /// # Errors
-    /// EBUSY if a daemon keeps writing the record. Also fails on RADOS errors.
-    pub(crate) async fn remove_record(&self, lu: &LuId) -> Result<()> {
-        for _ in 0..RECORD_ATTEMPTS {
-            let Some(record) = self.records.read(lu).await? else { return Ok(()) };
-            match self.records.remove(&record).await? {
-                RecordWrite::Written | RecordWrite::Lost(None) => return Ok(()),
-                RecordWrite::Lost(Some(_)) => {}
-            }
-        }
-        Err(Failure::new(Errno::EBUSY, format!("object 'lu.{lu}' is still being written")))
-    }
-
-    /// Reads the CHAP secrets. Returns `None` if none have been stored yet.
-    ///
-    /// # Errors
-    /// The secrets cannot be read. A permission error names the required caps.
-    pub(crate) async fn secrets(&self) -> Result<Option<Secrets>> {
-        let read = self.secret_store().await?.read().await;
-        read.map_err(|error| self.secrets_failure(error.into()))
-    }
-
-    /// Like [`secrets`](Self::secrets), but returns `None` if this client lacks the caps.
-    ///
-    /// # Errors
-    /// The secrets cannot be read for another reason.
-    pub(crate) async fn secrets_if_permitted(&self) -> Result<Option<Secrets>> {
-        match self.secrets().await {
-            Err(failure) if matches!(failure.errno, Errno::EPERM | Errno::EACCES) => Ok(None),
-            read => read,
-        }
-    }
-
-    /// Updates the CHAP secrets, and records those that go as withdrawn. Returns the number of watchers that did not acknowledge the update in time.
-    ///
-    /// # Errors
-    /// `step` rejects the update, or the secrets cannot be read or written.
-    pub(crate) async fn change_secrets(
-        &self,
-        mut step: impl FnMut(&Secrets) -> std::result::Result<Option<Secrets>, SecretsChangeError>,
-    ) -> Result<usize> {
-        let mut challenge_key = [0; CHALLENGE_KEY_BYTES];
-        getrandom::fill(&mut challenge_key)
-            .map_err(|error| Failure::new(Errno::EIO, format!("cannot generate random numbers: {error}")))?;
-        let store = self.secret_store().await?;
-        let now = self.now();
-        let step = |stored: &Secrets| Ok(step(stored)?.map(|next| next.recording_withdrawals(stored, now)));
-        let updated = waiting("the CHAP secrets", store.update(challenge_key, step)).await;
-        let Some(reply) = updated.map_err(|error| self.secrets_failure(error))? else { return Ok(0) };
-        self.record_confirmations(&reply).await;
-        Ok(unacknowledged(&reply))
-    }
-
-    /// Asks the daemons to read the stored secrets. Returns the number of watchers that did not acknowledge in time.
-    ///
-    /// # Errors
-    /// The notify cannot be sent.
-    pub(crate) async fn notify_secrets(&self) -> Result<usize> {
-        let reply = waiting("the daemons", self.secret_store().await?.try_notify()).await;
-        let reply = reply.map_err(|error| self.secrets_failure(error.into()))?;
-        // A daemon may have caught up with a change by this command.
-        if self.unconfirmed.lock().has_asked() {
-            self.record_confirmations(&reply).await;
-        }
-        Ok(unacknowledged(&reply))
-    }
-
-    async fn record_confirmations(&self, reply: &NotifyReply) {
-        // The secrets are stored, so a map that is missing or unreadable must not fail the command.
-        if let Ok(map) = waiting("the LUS map", self.store.latest()).await {
-            let daemons = waiting("the daemons", self.store.confirm_secrets(&map, reply)).await;
-            self.unconfirmed.lock().record_secrets(daemons);
-        }
-    }
-
-    async fn secret_store(&self) -> Result<SecretStore> {
-        Ok(SecretStore::open(&self.cluster.pool(&self.pool, Some(SECRETS_NAMESPACE)).await?))
-    }
-
-    /// Converts a secrets error into a failure, naming the required caps if permission was denied.
-    fn secrets_failure(&self, error: SecretsError) -> Failure {
-        let pool = &self.pool;
-        match &error {
-            SecretsError::Store(StoreError::Ceph(denied)) if denied.is_permission_denied() => Failure::new(
-                denied.errno(),
-                format!(
-                    "this client may not use the CHAP secrets: osd 'allow rwx pool={pool} namespace={SECRETS_NAMESPACE}' \
-                     is needed"
-                ),
-            ),
-            _ => error.into(),
-        }
-    }
-
     /// Shuts down the RADOS client. Gives up after a timeout, because a request to an unresponsive pool blocks the
     /// shutdown.
     pub(crate) async fn close(self) {
@@ -612,11 +456,6 @@ impl Session {
         drop(self.records);
         let _ = tokio::time::timeout(CLOSE_TIMEOUT, self.cluster.shutdown()).await;
     }
-}
-
-/// Counts the watchers that did not answer, or could not read the secrets.
-fn unacknowledged(reply: &NotifyReply) -> usize {
-    reply.missing + reply.acks.iter().filter(|version| version.is_empty()).count()
 }
 
 /// Connects to the cluster without opening the LUS pool.

@@ -1,0 +1,97 @@
+//! Reads and changes the stored secrets, and tells the daemons about a change.
+
+use lus_map::secrets::{CHALLENGE_KEY_BYTES, SECRETS_NAMESPACE};
+use lus_map::{Secrets, SecretsChangeError};
+use lus_map_store::{NotifyReply, SecretStore, SecretsError, StoreError};
+use lusd_ceph::Errno;
+
+use super::{Session, waiting};
+use crate::cli::error::{Failure, Result};
+
+impl Session {
+    /// Reads the CHAP secrets. Returns `None` if none have been stored yet.
+    ///
+    /// # Errors
+    /// The secrets cannot be read. A permission error names the required caps.
+    pub(crate) async fn secrets(&self) -> Result<Option<Secrets>> {
+        let read = self.secret_store().await?.read().await;
+        read.map_err(|error| self.secrets_failure(error.into()))
+    }
+
+    /// Like [`secrets`](Self::secrets), but returns `None` if this client lacks the caps.
+    ///
+    /// # Errors
+    /// The secrets cannot be read for another reason.
+    pub(crate) async fn secrets_if_permitted(&self) -> Result<Option<Secrets>> {
+        match self.secrets().await {
+            Err(failure) if matches!(failure.errno, Errno::EPERM | Errno::EACCES) => Ok(None),
+            read => read,
+        }
+    }
+
+    /// Updates the CHAP secrets, and records those that go as withdrawn. Returns the number of watchers that did not acknowledge the update in time.
+    ///
+    /// # Errors
+    /// `step` rejects the update, or the secrets cannot be read or written.
+    pub(crate) async fn change_secrets(
+        &self,
+        mut step: impl FnMut(&Secrets) -> std::result::Result<Option<Secrets>, SecretsChangeError>,
+    ) -> Result<usize> {
+        let mut challenge_key = [0; CHALLENGE_KEY_BYTES];
+        getrandom::fill(&mut challenge_key)
+            .map_err(|error| Failure::new(Errno::EIO, format!("cannot generate random numbers: {error}")))?;
+        let store = self.secret_store().await?;
+        let now = self.now();
+        let step = |stored: &Secrets| Ok(step(stored)?.map(|next| next.recording_withdrawals(stored, now)));
+        let updated = waiting("the CHAP secrets", store.update(challenge_key, step)).await;
+        let Some(reply) = updated.map_err(|error| self.secrets_failure(error))? else { return Ok(0) };
+        self.record_confirmations(&reply).await;
+        Ok(unacknowledged(&reply))
+    }
+
+    /// Asks the daemons to read the stored secrets. Returns the number of watchers that did not acknowledge in time.
+    ///
+    /// # Errors
+    /// The notify cannot be sent.
+    pub(crate) async fn notify_secrets(&self) -> Result<usize> {
+        let reply = waiting("the daemons", self.secret_store().await?.try_notify()).await;
+        let reply = reply.map_err(|error| self.secrets_failure(error.into()))?;
+        // A daemon may have caught up with a change by this command.
+        if self.unconfirmed.lock().has_asked() {
+            self.record_confirmations(&reply).await;
+        }
+        Ok(unacknowledged(&reply))
+    }
+
+    async fn record_confirmations(&self, reply: &NotifyReply) {
+        // The secrets are stored, so a map that is missing or unreadable must not fail the command.
+        if let Ok(map) = waiting("the LUS map", self.store.latest()).await {
+            let daemons = waiting("the daemons", self.store.confirm_secrets(&map, reply)).await;
+            self.unconfirmed.lock().record_secrets(daemons);
+        }
+    }
+
+    pub(super) async fn secret_store(&self) -> Result<SecretStore> {
+        Ok(SecretStore::open(&self.cluster.pool(&self.pool, Some(SECRETS_NAMESPACE)).await?))
+    }
+
+    /// Converts a secrets error into a failure, naming the required caps if permission was denied.
+    fn secrets_failure(&self, error: SecretsError) -> Failure {
+        let pool = &self.pool;
+        match &error {
+            SecretsError::Store(StoreError::Ceph(denied)) if denied.is_permission_denied() => Failure::new(
+                denied.errno(),
+                format!(
+                    "this client may not use the CHAP secrets: osd 'allow rwx pool={pool} namespace={SECRETS_NAMESPACE}' \
+                     is needed"
+                ),
+            ),
+            _ => error.into(),
+        }
+    }
+}
+
+/// Counts the watchers that did not answer, or could not read the secrets.
+fn unacknowledged(reply: &NotifyReply) -> usize {
+    reply.missing + reply.acks.iter().filter(|version| version.is_empty()).count()
+}
