@@ -1,16 +1,16 @@
 //! The effective access: which host reaches which disk, and under which restrictions.
 //!
 //! ```text
-//!   host ─► target ─► host entry ─► mapping ─► disk       each of the four is a Holder of Rules
+//!   host ─► target ─► host entry ─► mapping ─► disk       each of the four is an Entry with Rules
 //!
 //!   old rules that the new ones do not enforce ─► widenings ─► named, confirmed or reinstated
 //!   new rules that the old ones did not enforce ─► revoked_lus ─► confirmed by the daemons
-//!   the rules of a removed holder ─► Remembered ─► count as old rules when its host or disk returns
+//!   the rules of a removed entry ─► Remembered ─► count as old rules when its host or disk returns
 //! ```
 //!
 //! A released or trashed disk counts as reachable, because its mappings apply again when it returns.
 
-mod holder;
+mod entry;
 mod reinstate;
 mod remembered;
 mod revocation;
@@ -21,7 +21,7 @@ mod widening;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-pub use self::holder::{Disk, Holder};
+pub use self::entry::{Disk, Entry};
 pub use self::reinstate::{Reinstatement, is_returning_limit, reinstate, with_limits};
 pub use self::remembered::{REMEMBERED_BYTES_MAX, REMEMBERED_MAX, REMEMBERED_OBJECT, Remembered, Removal};
 pub use self::revocation::{DiskLoss, revoked_lus};
@@ -65,15 +65,15 @@ impl<'a> Access<'a> {
         Some([of_target, host.and_then(|host| self.host_rules(target, host)).unwrap_or_default()])
     }
 
-    /// The rules of `holder`, or `None` if it does not exist.
-    pub fn rules(&self, holder: &Holder) -> Option<Rules> {
-        match holder {
-            Holder::Target(target) => self.target_rules(target),
-            Holder::Host(target, host) => self.host_rules(target, host),
-            Holder::Mapping(target, host, disk) => {
+    /// The rules of `entry`, or `None` if it does not exist.
+    pub fn rules(&self, entry: &Entry) -> Option<Rules> {
+        match entry {
+            Entry::Target(target) => self.target_rules(target),
+            Entry::Host(target, host) => self.host_rules(target, host),
+            Entry::Mapping(target, host, disk) => {
                 self.mapping((target, host.as_ref()), disk.id).map(Rules::of_mapping)
             }
-            Holder::Disk(disk) => self.map.lu(&disk.id).map(Rules::of_disk),
+            Entry::Disk(disk) => self.map.lu(&disk.id).map(Rules::of_disk),
         }
     }
 

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::rules::{common, stricter};
-use super::{Access, Ended, Holder, Restriction};
+use super::{Access, Ended, Entry, Restriction};
 use crate::change::{Change, Draft, Refusal, together};
 use crate::increment::{Increment, Origin};
 use crate::limits::Limits;
@@ -38,8 +38,8 @@ pub fn reinstate(
     let places =
         Vec::from_iter(returns().filter_map(|it| Some((place(before, after, it)?, &it.restriction))));
     let keys = places.iter().filter_map(|place| match place {
-        (Holder::Target(target), Restriction::Key) => Some(Subject::Target(target.clone())),
-        (Holder::Host(target, host), Restriction::Key) => Some(Subject::Host(target.clone(), host.clone())),
+        (Entry::Target(target), Restriction::Key) => Some(Subject::Target(target.clone())),
+        (Entry::Host(target, host), Restriction::Key) => Some(Subject::Host(target.clone(), host.clone())),
         _ => None,
     });
     let read_only = BTreeSet::from_iter(
@@ -53,7 +53,7 @@ pub fn reinstate(
             };
             let mut draft = Draft::new(map, origin);
             match place {
-                Holder::Mapping(target, host, disk) => after
+                Entry::Mapping(target, host, disk) => after
                     .mapping((target, host.as_ref()), disk.id)
                     .and_then(|it| protect(&mut draft, map, it, read_only)),
                 _ => restrict(&mut draft, map, place, restriction),
@@ -81,7 +81,7 @@ pub fn with_limits(map: &LusMap, change: Change, limits: &[Ended]) -> Result<Cha
     let (Change::Make { increment, message }, false) = (&change, limits.is_empty()) else {
         return Ok(change);
     };
-    let mut wanted = BTreeMap::<&Holder, Limits>::new();
+    let mut wanted = BTreeMap::<&Entry, Limits>::new();
     for it in limits {
         if let Restriction::Limits(limits) = it.restriction {
             let all = wanted.entry(&it.successor).or_default();
@@ -95,8 +95,8 @@ pub fn with_limits(map: &LusMap, change: Change, limits: &[Ended]) -> Result<Cha
                 return Ok(Change::Make { increment: increment.clone(), message: String::new() });
             }
             let mut draft = Draft::new(map, origin);
-            for (holder, limits) in wanted {
-                restrict(&mut draft, map, holder, &Restriction::Limits(*limits));
+            for (entry, limits) in wanted {
+                restrict(&mut draft, map, entry, &Restriction::Limits(*limits));
             }
             draft.finish(String::new(), String::new())
         }
@@ -104,47 +104,47 @@ pub fn with_limits(map: &LusMap, change: Change, limits: &[Ended]) -> Result<Cha
     together(map, &increment.origin, &increment.why, message, steps)
 }
 
-/// Whether `holder` has an entry that can take returning limits. A disk that returns with its own keeps those.
-fn takes_limits(map: &LusMap, holder: &Holder) -> bool {
-    match holder {
-        Holder::Host(target, host) => map.host(target, host).is_some(),
-        Holder::Disk(disk) => map.lu(&disk.id).is_some_and(|it| it.limits.is_none()),
-        Holder::Target(_) | Holder::Mapping(..) => false,
+/// Whether `entry` exists and can take returning limits. A disk that returns with its own keeps those.
+fn takes_limits(map: &LusMap, entry: &Entry) -> bool {
+    match entry {
+        Entry::Host(target, host) => map.host(target, host).is_some(),
+        Entry::Disk(disk) => map.lu(&disk.id).is_some_and(|it| it.limits.is_none()),
+        Entry::Target(_) | Entry::Mapping(..) => false,
     }
 }
 
 /// The entry that can take the restriction, if there is one.
-fn place(before: &Access<'_>, after: &Access<'_>, ended: &Ended) -> Option<Holder> {
-    let Ended { holder, successor, .. } = ended;
+fn place(before: &Access<'_>, after: &Access<'_>, ended: &Ended) -> Option<Entry> {
+    let Ended { entry, successor, .. } = ended;
     let is_unused = |target: &Iqn| before.mappings.keys().all(|(of, _)| *of != target);
-    match (holder, successor) {
+    match (entry, successor) {
         // The new name of a target.
-        (Holder::Target(old), Holder::Host(new, _)) if after.map.target(old).is_none() && is_unused(new) => {
-            return Some(Holder::Target(new.clone()));
+        (Entry::Target(old), Entry::Host(new, _)) if after.map.target(old).is_none() && is_unused(new) => {
+            return Some(Entry::Target(new.clone()));
         }
-        (_, Holder::Target(target)) => is_unused(target),
-        (_, Holder::Host(target, host)) => {
+        (_, Entry::Target(target)) => is_unused(target),
+        (_, Entry::Host(target, host)) => {
             !ended.restriction.denies()
                 || !before.map.admits(target, host)
                 || before.view((target, Some(host))).next().is_none()
         }
-        (_, Holder::Mapping(_, None, _)) => holder.host().is_none() && before.rules(successor).is_none(),
-        (_, Holder::Mapping(..) | Holder::Disk(_)) => true,
+        (_, Entry::Mapping(_, None, _)) => entry.host().is_none() && before.rules(successor).is_none(),
+        (_, Entry::Mapping(..) | Entry::Disk(_)) => true,
     }
     .then(|| successor.clone())
 }
 
 /// Returns `None` if `place` cannot express the restriction together with its own.
-fn restrict(draft: &mut Draft<'_>, map: &LusMap, place: &Holder, restriction: &Restriction) -> Option<()> {
+fn restrict(draft: &mut Draft<'_>, map: &LusMap, place: &Entry, restriction: &Restriction) -> Option<()> {
     let both =
         |own: &[Network], rule: &[Network], max| common(own, rule).filter(|it| (1..=max).contains(&it.len()));
     match (place, restriction) {
-        (Holder::Target(target), Restriction::Sources(rule)) => {
+        (Entry::Target(target), Restriction::Sources(rule)) => {
             let mut target = map.target(target)?.clone();
             target.allow = both(&target.allow, rule, ALLOWED_MAX)?;
             draft.put(&target);
         }
-        (Holder::Host(target, host), _) => {
+        (Entry::Host(target, host), _) => {
             let mut host: Host = map.host(target, host)?.clone();
             match restriction {
                 Restriction::Sources(rule) => host.allow = both(&host.allow, rule, ALLOWED_MAX)?,
@@ -161,10 +161,10 @@ fn restrict(draft: &mut Draft<'_>, map: &LusMap, place: &Holder, restriction: &R
             host.update_min_writer();
             draft.put(&host);
         }
-        (Holder::Disk(disk), Restriction::ReadOnly) => {
+        (Entry::Disk(disk), Restriction::ReadOnly) => {
             draft.put(&map.lu(&disk.id)?.edited(|lu| lu.read_only = true))
         }
-        (Holder::Disk(disk), Restriction::Limits(limits)) => {
+        (Entry::Disk(disk), Restriction::Limits(limits)) => {
             draft.put(&map.lu(&disk.id).filter(|lu| lu.limits.is_none())?.edited(|lu| lu.limits = *limits));
         }
         _ => return None,

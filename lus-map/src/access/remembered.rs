@@ -6,15 +6,15 @@
 //!   add_removals, store ─► commit the map ─► drop_returns, store
 //! ```
 //!
-//! An interruption can therefore only leave an entry for a holder that exists, as can a restore. Such an entry is ignored,
-//! and the holder's next removal replaces it.
+//! An interruption can therefore only leave a removal for an entry that exists, as can a restore. It is ignored,
+//! and the entry's next removal replaces it.
 
 mod wire;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::holder::DiskIndex;
-use super::{Access, Disk, Holder, Rules};
+use super::entry::DiskIndex;
+use super::{Access, Disk, Entry, Rules};
 use crate::model::Lu;
 use crate::value::id::Iqn;
 use crate::value::time::Timestamp;
@@ -36,13 +36,13 @@ const LINKS_RESERVED: usize = 4096;
 pub struct Remembered {
     /// Counts the writes of the object.
     pub version: u64,
-    entries: BTreeMap<Holder, Removal>,
+    entries: BTreeMap<Entry, Removal>,
 }
 
-/// The removal of one holder.
+/// The removal of one entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Removal {
-    /// The holder's last rules.
+    /// The entry's last rules.
     pub rules: Rules,
     /// The time of the removal.
     pub when: Timestamp,
@@ -59,24 +59,24 @@ impl Removal {
 
 impl Remembered {
     /// All entries.
-    pub fn iter(&self) -> impl Iterator<Item = (&Holder, &Removal)> {
+    pub fn iter(&self) -> impl Iterator<Item = (&Entry, &Removal)> {
         self.entries.iter()
     }
 
-    pub(super) fn rules(&self, holder: &Holder) -> Option<&Rules> {
-        self.entries.get(holder).map(|it| &it.rules)
+    pub(super) fn rules(&self, entry: &Entry) -> Option<&Rules> {
+        self.entries.get(entry).map(|it| &it.rules)
     }
 
     /// Keeps the entries for which `keep` returns true. It may change their rules.
-    pub fn retain(&mut self, mut keep: impl FnMut(&Holder, &mut Rules) -> bool) {
-        self.entries.retain(|holder, it| keep(holder, &mut it.rules));
+    pub fn retain(&mut self, mut keep: impl FnMut(&Entry, &mut Rules) -> bool) {
+        self.entries.retain(|entry, it| keep(entry, &mut it.rules));
     }
 
     /// Forgets a disk whose image is deleted, and its mappings.
     pub fn forget_disk(&mut self, lu: &Lu) {
         let gone = Disk::of(lu);
-        self.retain(|holder, _| {
-            holder
+        self.retain(|entry, _| {
+            entry
                 .disk()
                 .is_none_or(|it| it.id != gone.id && it.storage != gone.storage && it.storage != gone.name)
         });
@@ -89,26 +89,26 @@ impl Remembered {
         // Two entries can become one at a second site, and the later one must stay.
         let mut saved = Vec::from_iter(saved.iter());
         saved.sort_by_key(|(_, it)| it.order());
-        for (holder, removal) in saved {
+        for (entry, removal) in saved {
             if let Some(disks) = &disks {
-                self.insert(disks.for_other_site(holder), removal.rules.clone(), removal.when);
-            } else if self.entries.get(holder).is_none_or(|own| own.when < removal.when) {
-                self.insert(holder.clone(), removal.rules.clone(), removal.when);
+                self.insert(disks.for_other_site(entry), removal.rules.clone(), removal.when);
+            } else if self.entries.get(entry).is_none_or(|own| own.when < removal.when) {
+                self.insert(entry.clone(), removal.rules.clone(), removal.when);
             }
         }
         self.trim(restored)
     }
 
-    fn insert(&mut self, holder: Holder, rules: Rules, when: Timestamp) {
-        self.entries.insert(holder, Removal { rules, when, version: self.version });
+    fn insert(&mut self, entry: Entry, rules: Rules, when: Timestamp) {
+        self.entries.insert(entry, Removal { rules, when, version: self.version });
     }
 
-    /// Remembers the holders that `before` has and `after` lacks. Returns the number of older entries with restrictions
+    /// Remembers the entries that `before` has and `after` lacks. Returns the number of older entries with restrictions
     /// that had to make room.
     pub fn add_removals(&mut self, before: &Access<'_>, after: &Access<'_>, now: Timestamp) -> usize {
         let logins = before.audiences().into_iter().map(|(target, host)| match host {
-            Some(host) => Holder::Host(target.clone(), host.clone()),
-            None => Holder::Target(target.clone()),
+            Some(host) => Entry::Host(target.clone(), host.clone()),
+            None => Entry::Target(target.clone()),
         });
         let mappings = before.all_mappings().filter(|it| {
             let audience = (&it.target, it.host.as_ref());
@@ -116,8 +116,8 @@ impl Remembered {
         });
         let disks = before.map.lus().filter(|lu| after.map.lu(&lu.id).is_none());
         let removed = (logins.filter(|it| after.rules(it).is_none()))
-            .chain(mappings.filter_map(|it| Holder::of_mapping(before.map, it)))
-            .chain(disks.map(|lu| Holder::Disk(Disk::of(lu))));
+            .chain(mappings.filter_map(|it| Entry::of_mapping(before.map, it)))
+            .chain(disks.map(|lu| Entry::Disk(Disk::of(lu))));
         let removed = Vec::from_iter(removed.filter_map(|it| Some((before.rules(&it)?.lasting(), it))));
         // A leftover entry may have the disk's former name or image.
         let replaced = BTreeSet::from_iter(
@@ -127,15 +127,15 @@ impl Remembered {
             it.disk().is_none_or(|disk| !replaced.contains(&(disk.id, it.target(), it.host())))
         });
         let mut restricted = BTreeMap::new();
-        for (rules, holder) in &removed {
-            let has_context = holder.target().is_some_and(|target| {
-                let host = holder.host();
+        for (rules, entry) in &removed {
+            let has_context = entry.target().is_some_and(|target| {
+                let host = entry.host();
                 *restricted.entry((target, host)).or_insert_with(|| self.is_restricted(before, target, host))
             });
-            if !rules.is_empty() || (has_context && !matches!(holder, Holder::Target(_))) {
-                self.insert(holder.clone(), rules.clone(), now);
+            if !rules.is_empty() || (has_context && !matches!(entry, Entry::Target(_))) {
+                self.insert(entry.clone(), rules.clone(), now);
             } else {
-                self.entries.remove(holder);
+                self.entries.remove(entry);
             }
         }
         self.trim(after)
@@ -156,8 +156,8 @@ impl Remembered {
 
     /// The present and former hosts of `target` that have rules of their own.
     fn restricted_hosts(&self, access: &Access<'_>, target: &Iqn) -> BTreeMap<Iqn, Rules> {
-        let former = self.iter().filter_map(|(holder, removal)| match holder {
-            Holder::Host(of, host) if of == target => Some((host.clone(), removal.rules.clone())),
+        let former = self.iter().filter_map(|(entry, removal)| match entry {
+            Entry::Host(of, host) if of == target => Some((host.clone(), removal.rules.clone())),
             _ => None,
         });
         let listed = access.map.hosts(target).map(|it| &it.initiator).filter(|it| super::is_real(Some(it)));
@@ -167,7 +167,7 @@ impl Remembered {
         all
     }
 
-    /// Forgets the holders that have returned with the committed change from `before` to `after`. That change has seen
+    /// Forgets the entries that have returned with the committed change from `before` to `after`. That change has seen
     /// the version `seen`; later entries belong to later removals.
     pub fn drop_returns(&mut self, before: &Access<'_>, after: &Access<'_>, seen: u64) {
         if self.entries.is_empty() {
@@ -179,14 +179,14 @@ impl Remembered {
             .all_mappings()
             .for_each(|it| mapped.entry((it.lu, it.host.as_ref())).or_default().push(&it.target));
         let (mut returned, mut moves) = (Vec::new(), BTreeMap::new());
-        for (holder, removal) in self.iter().filter(|(_, it)| it.version < seen) {
-            let lu = holder.disk().and_then(|it| disks.find(it)).map(|it| it.id);
-            let is_back = match (holder, lu) {
-                (Holder::Target(_) | Holder::Host(..), _) => {
-                    before.rules(holder).is_none() && after.rules(holder).is_some()
+        for (entry, removal) in self.iter().filter(|(_, it)| it.version < seen) {
+            let lu = entry.disk().and_then(|it| disks.find(it)).map(|it| it.id);
+            let is_back = match (entry, lu) {
+                (Entry::Target(_) | Entry::Host(..), _) => {
+                    before.rules(entry).is_none() && after.rules(entry).is_some()
                 }
-                (Holder::Disk(_), Some(lu)) => before.map.lu(&lu).is_none(),
-                (Holder::Mapping(from, host, _), Some(lu)) => {
+                (Entry::Disk(_), Some(lu)) => before.map.lu(&lu).is_none(),
+                (Entry::Mapping(from, host, _), Some(lu)) => {
                     let host = host.as_ref();
                     let reaches = |access: &Access<'_>, to: &Iqn| {
                         (host.is_none() || access.admits((to, host)))
@@ -201,25 +201,25 @@ impl Remembered {
                     }
                     to.is_some()
                 }
-                (Holder::Disk(_) | Holder::Mapping(..), None) => false,
+                (Entry::Disk(_) | Entry::Mapping(..), None) => false,
             };
-            returned.extend(is_back.then(|| holder.clone()));
+            returned.extend(is_back.then(|| entry.clone()));
         }
         // A target has a new name, or its disk for all hosts has moved. The other hosts may follow later.
         for ((from, to), when) in moves.into_iter().filter(|((from, to), _)| from.is_nqn() == to.is_nqn()) {
             for (host, rules) in self.restricted_hosts(before, &from) {
-                let holder = Holder::Host(to.clone(), host);
-                if after.rules(&holder).is_none() && !self.entries.contains_key(&holder) {
-                    self.insert(holder, rules, when);
+                let entry = Entry::Host(to.clone(), host);
+                if after.rules(&entry).is_none() && !self.entries.contains_key(&entry) {
+                    self.insert(entry, rules, when);
                 }
             }
         }
-        returned.iter().for_each(|holder| drop(self.entries.remove(holder)));
+        returned.iter().for_each(|entry| drop(self.entries.remove(entry)));
         self.trim(after);
     }
 
-    pub(super) fn order_of(&self, holder: &Holder) -> Option<(u64, Timestamp)> {
-        self.entries.get(holder).map(Removal::order)
+    pub(super) fn order_of(&self, entry: &Entry) -> Option<(u64, Timestamp)> {
+        self.entries.get(entry).map(Removal::order)
     }
 
     /// Enforces the bounds. Entries without rules go first, except the reserved ones, and among equals the oldest.
@@ -230,18 +230,18 @@ impl Remembered {
         let reserved = links.min(LINKS_RESERVED);
         by_worth[links - reserved..].rotate_left(reserved);
         let (mut count, mut bytes) = (0, 0);
-        let excess = by_worth.into_iter().rev().filter(|(holder, removal)| {
+        let excess = by_worth.into_iter().rev().filter(|(entry, removal)| {
             let is_expired = self.version.saturating_sub(removal.version) >= UNMAPPED_WRITES;
             if is_expired
                 && removal.rules.is_empty()
-                && holder.target().is_some_and(|it| access.map.target(it).is_some())
+                && entry.target().is_some_and(|it| access.map.target(it).is_some())
             {
                 return true;
             }
-            (count, bytes) = (count + 1, bytes + wire::bytes_of(holder, removal));
+            (count, bytes) = (count + 1, bytes + wire::bytes_of(entry, removal));
             count > REMEMBERED_MAX || bytes > REMEMBERED_BYTES_MAX
         });
-        let excess = Vec::from_iter(excess.map(|(holder, _)| holder.clone()));
+        let excess = Vec::from_iter(excess.map(|(entry, _)| entry.clone()));
         excess.iter().filter_map(|it| self.entries.remove(it)).filter(|it| !it.rules.is_empty()).count()
     }
 }

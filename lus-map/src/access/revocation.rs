@@ -51,7 +51,7 @@ pub fn revoked_lus(before: &LusMap, after: &LusMap, diff: &MapDiff) -> Option<BT
     (!lus.is_empty() || !sessions.is_empty() || !diff.portals.removed.is_empty()).then_some(lus)
 }
 
-/// Whether a holder goes away, or rejects a request that it has passed.
+/// Whether an entry goes away, or rejects a request that it has passed.
 fn narrows([old, new]: [Option<Rules>; 2]) -> bool {
     old.is_some_and(|old| new.is_none_or(|new| new.missing_in(&old).any(|it| it.denies())))
 }

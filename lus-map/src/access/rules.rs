@@ -31,7 +31,7 @@ pub enum Restriction {
     ReadOnly,
 }
 
-/// The restrictions of one [`Holder`](super::Holder). The default has none.
+/// The restrictions of one [`Entry`](super::Entry). The default has none.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[allow(missing_docs, reason = "each field is a variant of Restriction")]
 pub struct Rules {

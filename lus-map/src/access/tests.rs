@@ -196,9 +196,9 @@ fn explains(widening: &Widening, request: &Request, before: &Site, after: &Site)
         Widening::Admits(_, whom, disks) => *whom == host && disks.iter().any(is_disk),
         Widening::Key(_, whom) => *whom == host,
         Widening::Ends(it) => {
-            it.holder.host().is_none_or(|it| Some(it) == host.as_ref())
+            it.entry.host().is_none_or(|it| Some(it) == host.as_ref())
                 && match &it.restriction {
-                    Restriction::ReadOnly => request.writes && it.holder.disk().is_some_and(is_disk),
+                    Restriction::ReadOnly => request.writes && it.entry.disk().is_some_and(is_disk),
                     Restriction::Sources(rule) => is_outside(rule),
                     Restriction::Tls | Restriction::Key => true,
                     Restriction::HostList | Restriction::Portals(_) | Restriction::Limits(_) => false,

@@ -10,8 +10,8 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use super::holder::DiskIndex;
-use super::{Access, Audience, Disk, Holder, Remembered, Restriction, Rules, is_real};
+use super::entry::DiskIndex;
+use super::{Access, Audience, Disk, Entry, Remembered, Restriction, Rules, is_real};
 use crate::model::LunMapping;
 use crate::model::key::HostKey;
 use crate::tls::TlsKey;
@@ -22,9 +22,9 @@ use crate::value::time::Timestamp;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Ended {
     /// The entry that had the restriction.
-    pub holder: Holder,
-    /// The entry that lacks it. It differs from `holder` if, for example, the target has another name now.
-    pub successor: Holder,
+    pub entry: Entry,
+    /// The entry that lacks it. It differs from `entry` if, for example, the target has another name now.
+    pub successor: Entry,
     /// The restriction.
     pub restriction: Restriction,
     /// Whether the host or disk is being added, so that the restriction can be [reinstated](super::reinstate()).
@@ -100,11 +100,11 @@ pub fn ended(before: &Access<'_>, after: &Access<'_>, remembered: &Remembered) -
     }
     let (mut found, mut shared) = (comparison.of_disks(), Vec::new());
     for audience @ (target, host) in audiences {
-        let holder = login_holder(audience);
-        if after.rules(&holder).is_none() {
+        let entry = login_entry(audience);
+        if after.rules(&entry).is_none() {
             continue;
         }
-        found.extend(comparison.compare(&holder, &holder));
+        found.extend(comparison.compare(&entry, &entry));
         let is_new = host.is_some() && !before.admits(audience);
         let changed = match host {
             _ if is_new => after.view(audience).collect(),
@@ -118,16 +118,16 @@ pub fn ended(before: &Access<'_>, after: &Access<'_>, remembered: &Remembered) -
         found.extend(changed.into_iter().flat_map(|new| comparison.of_mapping(audience, is_new, new)));
     }
     let mut seen = BTreeSet::new();
-    found.retain(|it| seen.insert((it.holder.clone(), it.successor.clone(), it.restriction.to_string())));
+    found.retain(|it| seen.insert((it.entry.clone(), it.successor.clone(), it.restriction.to_string())));
     found
 }
 
-fn login_holder((target, host): Audience<'_>) -> Holder {
-    host.map_or_else(|| Holder::Target(target.clone()), |host| Holder::Host(target.clone(), host.clone()))
+fn login_entry((target, host): Audience<'_>) -> Entry {
+    host.map_or_else(|| Entry::Target(target.clone()), |host| Entry::Host(target.clone(), host.clone()))
 }
 
 /// The present and remembered mappings, by their LU in the new map and by their host.
-type Routes<'a> = BTreeMap<(LuId, Option<&'a Iqn>), Vec<Holder>>;
+type Routes<'a> = BTreeMap<(LuId, Option<&'a Iqn>), Vec<Entry>>;
 
 struct Comparison<'a> {
     before: &'a Access<'a>,
@@ -142,19 +142,16 @@ impl<'a> Comparison<'a> {
         self.disks.get_or_init(|| DiskIndex::new(self.after.map))
     }
 
-    /// The restrictions of `holder` that `successor` lacks.
-    fn compare(&self, holder: &Holder, successor: &Holder) -> Vec<Ended> {
-        let present = self.before.rules(holder).filter(|_| {
-            holder
-                .target()
-                .zip(holder.host())
-                .is_none_or(|(target, host)| self.before.map.admits(target, host))
+    /// The restrictions of `entry` that `successor` lacks.
+    fn compare(&self, entry: &Entry, successor: &Entry) -> Vec<Ended> {
+        let present = self.before.rules(entry).filter(|_| {
+            entry.target().zip(entry.host()).is_none_or(|(target, host)| self.before.map.admits(target, host))
         });
-        let is_return = present.is_none() || holder.target() != successor.target();
+        let is_return = present.is_none() || entry.target() != successor.target();
         let mut old = present.unwrap_or_else(|| {
-            let mut old = self.remembered.rules(holder).cloned().unwrap_or_default();
+            let mut old = self.remembered.rules(entry).cloned().unwrap_or_default();
             // Removing a host removes its keys. If they are still stored, the entry was lost instead.
-            if let Holder::Host(target, host) = holder {
+            if let Entry::Host(target, host) = entry {
                 old.tls |= !tls_keys(self.before, (target, Some(host))).is_empty();
             }
             old
@@ -162,36 +159,35 @@ impl<'a> Comparison<'a> {
         if is_return {
             old = old.lasting();
             // On an open target, a key for one name keeps nobody out.
-            old.key &= !matches!(successor, Holder::Host(target, host) if self.after.map.host(target, host).is_none());
+            old.key &= !matches!(successor, Entry::Host(target, host) if self.after.map.host(target, host).is_none());
         }
         let Some(new) = self.after.rules(successor).filter(|new| *new != old) else { return Vec::new() };
         let ends = old.missing_in(&new).filter(|it| is_return || it.denies()).map(|restriction| Ended {
             is_covered: self.is_covered(&restriction, successor, &new),
-            holder: holder.clone(),
+            entry: entry.clone(),
             successor: successor.clone(),
             restriction,
             is_return,
         });
         // One key can replace another, and the rule of one target can replace that of another.
-        let is_replaced =
-            |it: &Ended| it.restriction == Restriction::Key || holder.host() != successor.host();
+        let is_replaced = |it: &Ended| it.restriction == Restriction::Key || entry.host() != successor.host();
         ends.filter(|it| !(it.is_covered && is_replaced(it))).collect()
     }
 
-    /// Whether every request that passes `holder` with its rules `own` is still subject to `restriction`.
-    fn is_covered(&self, restriction: &Restriction, holder: &Holder, own: &Rules) -> bool {
+    /// Whether every request that passes `entry` with its rules `own` is still subject to `restriction`.
+    fn is_covered(&self, restriction: &Restriction, entry: &Entry, own: &Rules) -> bool {
         let after = self.after;
         let with =
             |other: Option<Rules>| other.is_some_and(|other| restriction.is_enforced_by([own, &other]));
-        match holder {
-            Holder::Target(target) => {
+        match entry {
+            Entry::Target(target) => {
                 let hosts = after.map.hosts(target).map(|it| &it.initiator);
                 let mut hosts = hosts.filter(|it| is_real(Some(it))).peekable();
                 own.host_list && hosts.peek().is_some() && hosts.all(|it| with(after.host_rules(target, it)))
             }
-            Holder::Host(target, _) => with(after.target_rules(target)),
-            Holder::Mapping(.., disk) => with(after.map.lu(&disk.id).map(Rules::of_disk)),
-            Holder::Disk(_) => false,
+            Entry::Host(target, _) => with(after.target_rules(target)),
+            Entry::Mapping(.., disk) => with(after.map.lu(&disk.id).map(Rules::of_disk)),
+            Entry::Disk(_) => false,
         }
     }
 
@@ -200,14 +196,14 @@ impl<'a> Comparison<'a> {
             self.after.map.lu(&old.id).is_none_or(|new| Rules::of_disk(new) != Rules::of_disk(old))
         });
         let present = changed.map(Disk::of).filter_map(|old| Some((self.disks().find(&old)?, old)));
-        let returning = self.remembered.iter().filter_map(|(holder, _)| match holder {
-            Holder::Disk(old) => {
+        let returning = self.remembered.iter().filter_map(|(entry, _)| match entry {
+            Entry::Disk(old) => {
                 Some((self.disks().find(old).filter(|it| self.before.map.lu(&it.id).is_none())?, old.clone()))
             }
             _ => None,
         });
         let pairs = present.chain(returning);
-        pairs.flat_map(|(new, old)| self.compare(&Holder::Disk(old), &Holder::Disk(Disk::of(new)))).collect()
+        pairs.flat_map(|(new, old)| self.compare(&Entry::Disk(old), &Entry::Disk(Disk::of(new)))).collect()
     }
 
     /// The mappings for exactly `audience` that are new, or have other rules.
@@ -220,7 +216,7 @@ impl<'a> Comparison<'a> {
     /// Compares the way of `audience` to a disk, through the mapping `new`, with its former way.
     fn of_mapping(&self, audience @ (_, host): Audience<'a>, is_new: bool, new: &LunMapping) -> Vec<Ended> {
         if let Some(old) = self.before.mapping(audience, new.lu).filter(|_| !is_new) {
-            return Holder::of_mapping(self.before.map, old)
+            return Entry::of_mapping(self.before.map, old)
                 .map(|old| self.compare_mappings(&old, new))
                 .unwrap_or_default();
         }
@@ -234,29 +230,29 @@ impl<'a> Comparison<'a> {
         ends
     }
 
-    fn compare_mappings(&self, old: &Holder, new: &LunMapping) -> Vec<Ended> {
-        Holder::of_mapping(self.after.map, new).map(|it| self.compare(old, &it)).unwrap_or_default()
+    fn compare_mappings(&self, old: &Entry, new: &LunMapping) -> Vec<Ended> {
+        Entry::of_mapping(self.after.map, new).map(|it| self.compare(old, &it)).unwrap_or_default()
     }
 
     /// Compares the mapping `new` with the closest of the former `routes`.
     fn of_routes(
         &self,
         audience @ (target, host): Audience<'a>,
-        routes: &[(&Iqn, &Holder)],
+        routes: &[(&Iqn, &Entry)],
         new: &LunMapping,
     ) -> Vec<Ended> {
-        let compare = |old: &Holder| self.compare_mappings(old, new);
+        let compare = |old: &Entry| self.compare_mappings(old, new);
         // In the same target, the rules of the target and of the host have been compared already.
         if let Some((_, old)) = routes.iter().find(|(through, _)| *through == target) {
             return compare(old);
         }
-        let through = |(other, old): (&Iqn, &Holder)| {
+        let through = |(other, old): (&Iqn, &Entry)| {
             // For an unlisted host, the comparison of the mappings for all hosts has covered the target's rules.
             let is_listed = host.is_none_or(|host| self.after.map.host(target, host).is_some());
             let owners = BTreeSet::from([host, host.filter(|_| !is_listed && old.host().is_none())]);
             let logins = owners
                 .into_iter()
-                .flat_map(|it| self.compare(&login_holder((other, it)), &login_holder(audience)));
+                .flat_map(|it| self.compare(&login_entry((other, it)), &login_entry(audience)));
             // Limits do not extend to a second way to the disk.
             let stays = self.after.admits((other, host)) && self.after.rules(old).is_some();
             Vec::from_iter(logins.chain(compare(old)).filter(|it| it.restriction.denies() || !stays))
@@ -269,16 +265,16 @@ impl<'a> Comparison<'a> {
 
     /// The mappings through which the host has `lu`, or else had it last, each after its target. With `presumes`, they
     /// include the mappings for all hosts that it may have had.
-    fn routes_of(&self, (target, host): Audience<'a>, lu: LuId, presumes: bool) -> Vec<(&Iqn, &Holder)> {
+    fn routes_of(&self, (target, host): Audience<'a>, lu: LuId, presumes: bool) -> Vec<(&Iqn, &Entry)> {
         let routes = self.routes.get_or_init(|| self.index_routes());
         let of =
             |host| routes.get(&(lu, host)).into_iter().flatten().filter_map(|it| Some((it.target()?, it)));
-        let applies = |(through, shared): &(&Iqn, &Holder)| {
+        let applies = |(through, shared): &(&Iqn, &Entry)| {
             if !presumes {
                 return self.before.admits((through, host)) && self.before.rules(shared).is_some();
             }
             self.before.admits((through, host))
-                || self.remembered.rules(&login_holder((through, host))).is_some()
+                || self.remembered.rules(&login_entry((through, host))).is_some()
                 || self.after.map.target(through).is_none()
                 || (*through == target && self.before.rules(shared).is_none())
         };
@@ -286,7 +282,7 @@ impl<'a> Comparison<'a> {
         let shared = of(None).filter(applies).filter(|(through, _)| own().all(|(it, _)| it != *through));
         let mut all = Vec::from_iter(own().chain(shared));
         // Access that was revoked earlier does not excuse the end of a later restriction.
-        let recency = |it: &Holder| match self.before.rules(it) {
+        let recency = |it: &Entry| match self.before.rules(it) {
             Some(_) => Some((u64::MAX, Timestamp(0))),
             None => self.remembered.order_of(it),
         };
@@ -299,16 +295,16 @@ impl<'a> Comparison<'a> {
 
     fn index_routes(&self) -> Routes<'a> {
         let (before, mut routes) = (self.before, Routes::new());
-        let mut add = |host, holder: Holder| {
-            if let Some(lu) = holder.disk().and_then(|it| self.disks().find(it)) {
-                routes.entry((lu.id, host)).or_default().push(holder);
+        let mut add = |host, entry: Entry| {
+            if let Some(lu) = entry.disk().and_then(|it| self.disks().find(it)) {
+                routes.entry((lu.id, host)).or_default().push(entry);
             }
         };
         for mapping in before.all_mappings() {
-            Holder::of_mapping(before.map, mapping).into_iter().for_each(|it| add(mapping.host.as_ref(), it));
+            Entry::of_mapping(before.map, mapping).into_iter().for_each(|it| add(mapping.host.as_ref(), it));
         }
-        for (holder, _) in self.remembered.iter().filter(|(it, _)| matches!(it, Holder::Mapping(..))) {
-            add(holder.host(), holder.clone());
+        for (entry, _) in self.remembered.iter().filter(|(it, _)| matches!(it, Entry::Mapping(..))) {
+            add(entry.host(), entry.clone());
         }
         routes
     }
@@ -316,15 +312,15 @@ impl<'a> Comparison<'a> {
 
 impl fmt::Display for Ended {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match (&self.restriction, &self.holder) {
-            (Restriction::HostList, holder) => write!(f, "the restriction of {holder} to its listed hosts")?,
-            (Restriction::ReadOnly, holder @ Holder::Mapping(..)) => {
-                write!(f, "the read-only mapping of {holder}")?
+        match (&self.restriction, &self.entry) {
+            (Restriction::HostList, entry) => write!(f, "the restriction of {entry} to its listed hosts")?,
+            (Restriction::ReadOnly, entry @ Entry::Mapping(..)) => {
+                write!(f, "the read-only mapping of {entry}")?
             }
-            (restriction, holder) => write!(f, "the {restriction} of {holder}")?,
+            (restriction, entry) => write!(f, "the {restriction} of {entry}")?,
         }
         match self.is_return {
-            true if self.holder.target() != self.successor.target() => write!(f, " (for {})", self.successor),
+            true if self.entry.target() != self.successor.target() => write!(f, " (for {})", self.successor),
             true => f.write_str(" (from before its removal)"),
             false => Ok(()),
         }

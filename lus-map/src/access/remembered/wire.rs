@@ -3,7 +3,7 @@
 use prost::Message;
 
 use super::{REMEMBERED_BYTES_MAX, REMEMBERED_MAX, REMEMBERED_OBJECT, Remembered, Removal};
-use crate::access::{Disk, Holder, Rules};
+use crate::access::{Disk, Entry, Rules};
 use crate::map::wire::{Corrupt, bounded, encode_limits, limits, message, name, networks, pb, texts, uuid};
 use crate::model::{ALLOWED_MAX, BASE_WRITER, NETWORKS_MAX, WRITER};
 use crate::value::id::{Iqn, LuId};
@@ -15,7 +15,7 @@ const FRAME_BYTES: usize = 8;
 impl Remembered {
     /// Serializes the entries. The store keeps the version.
     pub fn encode(&self) -> Vec<u8> {
-        let removals = self.iter().map(|(holder, removal)| encode(holder, removal)).collect();
+        let removals = self.iter().map(|(entry, removal)| encode(entry, removal)).collect();
         pb::Remembered { min_writer: BASE_WRITER, removals }.encode_to_vec()
     }
 
@@ -39,17 +39,17 @@ impl Remembered {
     }
 }
 
-pub(super) fn bytes_of(holder: &Holder, removal: &Removal) -> usize {
-    encode(holder, removal).encoded_len() + FRAME_BYTES
+pub(super) fn bytes_of(entry: &Entry, removal: &Removal) -> usize {
+    encode(entry, removal).encoded_len() + FRAME_BYTES
 }
 
-fn encode(holder: &Holder, removal: &Removal) -> pb::Removal {
+fn encode(entry: &Entry, removal: &Removal) -> pb::Removal {
     let Rules { host_list: _, sources, portals, tls, key, limits, read_only } = &removal.rules;
     let text = |name: Option<&Iqn>| name.map(Iqn::to_string).unwrap_or_default();
     pb::Removal {
-        target: text(holder.target()),
-        initiator: text(holder.host()),
-        disk: holder.disk().map(|it| pb::removal::Disk {
+        target: text(entry.target()),
+        initiator: text(entry.host()),
+        disk: entry.disk().map(|it| pb::removal::Disk {
             id: it.id.0.as_bytes().to_vec(),
             storage: it.storage.clone(),
             name: it.name.clone(),
@@ -65,16 +65,16 @@ fn encode(holder: &Holder, removal: &Removal) -> pb::Removal {
     }
 }
 
-fn decode(stored: pb::Removal) -> Result<(Holder, Removal), String> {
+fn decode(stored: pb::Removal) -> Result<(Entry, Removal), String> {
     let iqn = |text: &str| (!text.is_empty()).then(|| name::<Iqn>(text)).transpose();
     let disk = stored
         .disk
         .map(|it| uuid(&it.id).map(|id| Disk { id: LuId(id), storage: it.storage, name: it.name }));
-    let holder = match (iqn(&stored.target)?, iqn(&stored.initiator)?, disk.transpose()?) {
-        (Some(target), None, None) => Holder::Target(target),
-        (Some(target), Some(host), None) => Holder::Host(target, host),
-        (Some(target), host, Some(disk)) => Holder::Mapping(target, host, disk),
-        (None, None, Some(disk)) => Holder::Disk(disk),
+    let entry = match (iqn(&stored.target)?, iqn(&stored.initiator)?, disk.transpose()?) {
+        (Some(target), None, None) => Entry::Target(target),
+        (Some(target), Some(host), None) => Entry::Host(target, host),
+        (Some(target), host, Some(disk)) => Entry::Mapping(target, host, disk),
+        (None, None, Some(disk)) => Entry::Disk(disk),
         (None, ..) => return Err("an entry lacks its target".to_owned()),
     };
     let rules = Rules {
@@ -86,5 +86,5 @@ fn decode(stored: pb::Removal) -> Result<(Holder, Removal), String> {
         limits: limits(stored.limits),
         read_only: stored.read_only,
     };
-    Ok((holder, Removal { rules, when: Timestamp(stored.when_us), version: stored.version }))
+    Ok((entry, Removal { rules, when: Timestamp(stored.when_us), version: stored.version }))
 }

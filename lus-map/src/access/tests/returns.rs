@@ -272,6 +272,6 @@ fn oldest_restriction_makes_room_and_is_counted() {
     let mut remembered = full_list();
     let (map, _) = Site { rule: 1, ..Site::default() }.build();
     assert_eq!(remembered.add_removals(&Access::new(&map, None), &Access::new(&first(), None), START), 1);
-    let has = |name: &str| remembered.rules(&Holder::Target(name.parse().unwrap())).is_some();
+    let has = |name: &str| remembered.rules(&Entry::Target(name.parse().unwrap())).is_some();
     assert!(!has("nqn.t0") && has("nqn.t1") && has("nqn.s"));
 }

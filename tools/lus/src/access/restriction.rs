@@ -1,7 +1,7 @@
 //! `lus restriction`: the restrictions that are remembered for removed targets, hosts, mappings and disks.
 
 use clap::{ArgGroup, Args, Subcommand};
-use lus_map::access::{Access, Holder, Removal, Rules};
+use lus_map::access::{Access, Entry, Removal, Rules};
 use lus_map::{Iqn, LuName, LusMap};
 use serde_json::{Value, json};
 
@@ -59,10 +59,10 @@ pub(crate) struct Filter {
 }
 
 impl Filter {
-    fn matches(&self, holder: &Holder) -> bool {
-        self.target.as_ref().is_none_or(|it| holder.target() == Some(it))
-            && self.host.as_ref().is_none_or(|it| holder.host() == Some(it))
-            && self.lu.as_ref().is_none_or(|it| holder.disk().is_some_and(|disk| disk.name == it.to_string()))
+    fn matches(&self, entry: &Entry) -> bool {
+        self.target.as_ref().is_none_or(|it| entry.target() == Some(it))
+            && self.host.as_ref().is_none_or(|it| entry.host() == Some(it))
+            && self.lu.as_ref().is_none_or(|it| entry.disk().is_some_and(|disk| disk.name == it.to_string()))
     }
 }
 
@@ -87,31 +87,31 @@ impl RestrictionCommand {
     }
 }
 
-fn list(map: Option<&LusMap>, mut entries: Vec<(&Holder, &Removal)>) -> Reply {
+fn list(map: Option<&LusMap>, mut entries: Vec<(&Entry, &Removal)>) -> Reply {
     // An interrupted command can leave an entry for something that exists.
     if let Some(map) = map {
         let access = Access::new(map, None);
         let is_admitted =
-            |it: &Holder| it.target().zip(it.host()).is_none_or(|(target, host)| map.admits(target, host));
+            |it: &Entry| it.target().zip(it.host()).is_none_or(|(target, host)| map.admits(target, host));
         entries.retain(|(it, _)| access.rules(it).is_none() || !is_admitted(it));
     }
-    let rows = entries.iter().map(|(holder, removal)| {
+    let rows = entries.iter().map(|(entry, removal)| {
         let names = [
-            holder.target().map(Iqn::as_str),
-            holder.host().map(Iqn::as_str),
-            holder.disk().map(|it| &*it.name),
+            entry.target().map(Iqn::as_str),
+            entry.host().map(Iqn::as_str),
+            entry.disk().map(|it| &*it.name),
         ];
         let rules = Vec::from_iter(removal.rules.restrictions().map(|it| it.to_string())).join(", ");
         let rules = if rules.is_empty() { "those of its host and target".to_owned() } else { rules };
         names.iter().map(|it| it.unwrap_or("-").to_owned()).chain([removal.when.to_string(), rules]).collect()
     });
-    Reply::data(table(&COLUMNS, rows), Vec::from_iter(entries.iter().map(|(holder, it)| to_json(holder, it))))
+    Reply::data(table(&COLUMNS, rows), Vec::from_iter(entries.iter().map(|(entry, it)| to_json(entry, it))))
 }
 
-fn to_json(holder: &Holder, removal: &Removal) -> Value {
+fn to_json(entry: &Entry, removal: &Removal) -> Value {
     let Rules { host_list: _, sources, portals, tls, key, limits, read_only } = &removal.rules;
     json!({
-        "target": holder.target(), "host": holder.host(), "lu": holder.disk().map(|it| &it.name), "removed": removal.when,
+        "target": entry.target(), "host": entry.host(), "lu": entry.disk().map(|it| &it.name), "removed": removal.when,
         "allow": sources, "portals": portals, "tls": tls, "auth": key, "limits": limits, "read_only": read_only,
     })
 }

@@ -1,6 +1,6 @@
 //! API endpoints that set CHAP credentials for hosts, targets and discovery.
 
-use lus_map::access::{Holder, Rules};
+use lus_map::access::{Entry, Rules};
 use lus_map::{Chap, Credentials, Secret, Subject, Timestamp};
 use lusd_ceph::Errno;
 
@@ -28,9 +28,8 @@ pub(super) async fn client(
     // The client has asked for no secret, so that of a removed target must not return with the host's disks.
     if fields.text("username") == Some("") {
         let map = session.map().await?;
-        let forget = |holder: &Holder, rules: &mut Rules| {
-            rules.key &=
-                !matches!(holder, Holder::Host(of, name) if *name == host && map.target(of).is_none());
+        let forget = |entry: &Entry, rules: &mut Rules| {
+            rules.key &= !matches!(entry, Entry::Host(of, name) if *name == host && map.target(of).is_none());
             true
         };
         // After a failure, the host can only be more restricted than asked for.

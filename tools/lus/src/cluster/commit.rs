@@ -206,10 +206,9 @@ fn unstored_warning(
     error: &StoreError,
 ) -> Result<Option<String>> {
     let known = BTreeMap::from_iter(stored.iter());
-    let new = wanted.iter().filter(|(holder, it)| known.get(holder) != Some(it));
-    let lost =
-        Vec::from_iter(new.flat_map(|(holder, it)| it.rules.restrictions().map(move |it| (holder, it))));
-    let names = first_few(lost.iter().map(|(holder, it)| format!("the {it} of {holder}")));
+    let new = wanted.iter().filter(|(entry, it)| known.get(entry) != Some(it));
+    let lost = Vec::from_iter(new.flat_map(|(entry, it)| it.rules.restrictions().map(move |it| (entry, it))));
+    let names = first_few(lost.iter().map(|(entry, it)| format!("the {it} of {entry}")));
     let warning = format!("cannot remember {names}: {error}");
     if matches!(on_end, OnEnd::Reinstate(_)) && lost.iter().any(|(_, it)| *it != Restriction::Key) {
         let advice = "; the removal is refused, because adding the host or disk again would widen access. Repeat it when \

@@ -29,7 +29,7 @@ pub(crate) fn kept<'a>(returned: impl IntoIterator<Item = &'a Ended>) -> Option<
 /// Describes the restrictions `ended`, and the schedules that `before` has and `after` lacks. Long lists are cut for
 /// each kind separately.
 pub(crate) fn warning(ended: &[Ended], before: &LusMap, after: &LusMap) -> Option<String> {
-    let kind = |it: &Ended| (discriminant(&it.holder), discriminant(&it.restriction));
+    let kind = |it: &Ended| (discriminant(&it.entry), discriminant(&it.restriction));
     let (mut kinds, mut lost) = (Vec::new(), Vec::new());
     for first in ended {
         if !kinds.contains(&kind(first)) {

@@ -2,7 +2,7 @@
 
 use std::collections::{HashMap, HashSet};
 
-use lus_map::access::{Ended, Holder, Restriction};
+use lus_map::access::{Ended, Entry, Restriction};
 use lus_map::{Iqn, LuName, LusMap, Subject};
 use lus_spec::model::{Host, Mapping, Spec, Target};
 
@@ -23,7 +23,7 @@ impl<'a> Asked<'a> {
     }
 
     pub(super) fn includes(&self, ended: &Ended) -> bool {
-        let Holder::Disk(disk) = &ended.successor else {
+        let Entry::Disk(disk) = &ended.successor else {
             let listed = self.spec.targets.iter().find(|it| Some(&it.name) == ended.successor.target());
             return listed.is_some_and(|target| self.in_target(target, ended));
         };
@@ -42,7 +42,7 @@ impl<'a> Asked<'a> {
 
     fn in_target(&self, target: &Target, ended: &Ended) -> bool {
         let (iqn, host) = (&target.name, ended.successor.host());
-        let was_targets = matches!(ended.holder, Holder::Target(_));
+        let was_targets = matches!(ended.entry, Entry::Target(_));
         let entry = host.and_then(|host| self.hosts.get(&(iqn, host)).copied());
         let group = || {
             let name = self.after.host(iqn, host?)?.group.as_ref()?;

@@ -9,7 +9,7 @@ use crate::value::id::{Iqn, LuId};
 
 /// An entry that has [`Rules`](super::Rules). Those of a host group count as its members'.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Holder {
+pub enum Entry {
     /// A target.
     Target(Iqn),
     /// A target, and one of its hosts.
@@ -63,10 +63,10 @@ impl<'a> DiskIndex<'a> {
         self.map.lu(&disk.id).or_else(|| self.by_storage.get(&disk.storage).copied())
     }
 
-    /// Returns `holder` as a second site can recognize it after a restore of this map: by its disk's name.
-    pub(super) fn for_other_site(&self, holder: &Holder) -> Holder {
-        let mut holder = holder.clone();
-        if let Holder::Mapping(.., disk) | Holder::Disk(disk) = &mut holder {
+    /// Returns `entry` as a second site can recognize it after a restore of this map: by its disk's name.
+    pub(super) fn for_other_site(&self, entry: &Entry) -> Entry {
+        let mut entry = entry.clone();
+        if let Entry::Mapping(.., disk) | Entry::Disk(disk) = &mut entry {
             match self.find(disk) {
                 Some(lu) => (disk.id, disk.storage) = (lu.id, lu.name().to_string()),
                 // Another image has taken the name. A writable mapping must not count as one of that image.
@@ -74,11 +74,11 @@ impl<'a> DiskIndex<'a> {
                 None => disk.storage.clone_from(&disk.name),
             }
         }
-        holder
+        entry
     }
 }
 
-impl Holder {
+impl Entry {
     pub(super) fn of_mapping(map: &LusMap, mapping: &LunMapping) -> Option<Self> {
         Some(Self::Mapping(mapping.target.clone(), mapping.host.clone(), Disk::of(map.lu(&mapping.lu)?)))
     }
@@ -109,7 +109,7 @@ impl Holder {
     }
 }
 
-impl fmt::Display for Holder {
+impl fmt::Display for Entry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Target(target) => write!(f, "target '{target}'"),
