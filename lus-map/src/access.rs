@@ -5,7 +5,7 @@
 //!
 //!   old rules that the new ones do not enforce ─► widenings ─► named, confirmed or reinstated
 //!   new rules that the old ones did not enforce ─► revoked_lus ─► confirmed by the daemons
-//!   the rules of a removed entry ─► Remembered ─► count as old rules when its host or disk returns
+//!   the rules of a removed entry ─► Remembered ─► count as old rules when it returns to its target, or to a successor
 //! ```
 //!
 //! A released or trashed disk counts as reachable, because its mappings apply again when it returns.
@@ -14,6 +14,7 @@ mod entry;
 mod reinstate;
 mod remembered;
 mod revocation;
+mod routes;
 mod rules;
 #[cfg(test)]
 mod tests;
@@ -22,7 +23,7 @@ mod widening;
 use std::collections::{BTreeMap, BTreeSet};
 
 pub use self::entry::{Disk, Entry};
-pub use self::reinstate::{Reinstatement, is_returning_limit, reinstate, with_limits};
+pub use self::reinstate::{Reinstatement, is_returning_limit, reinstate, returning_key, with_limits};
 pub use self::remembered::{REMEMBERED_BYTES_MAX, REMEMBERED_MAX, REMEMBERED_OBJECT, Remembered, Removal};
 pub use self::revocation::{DiskLoss, revoked_lus};
 pub use self::rules::{Restriction, Rules};
@@ -44,7 +45,7 @@ pub struct Access<'a> {
     mappings: BTreeMap<Audience<'a>, BTreeMap<LuId, &'a LunMapping>>,
 }
 
-/// The REST API's placeholder only reserves LUNs, and nobody knows its secret.
+/// The REST API's placeholder only reserves LUNs, and no daemon admits its name.
 fn is_real(host: Option<&Iqn>) -> bool {
     host.is_none_or(|host| host.as_str() != PLACEHOLDER_IQN)
 }
@@ -130,6 +131,17 @@ impl<'a> Access<'a> {
 
     fn mapping(&self, audience: Audience<'_>, lu: LuId) -> Option<&'a LunMapping> {
         self.tables(audience).find_map(|it| it.get(&lu)).copied()
+    }
+
+    fn reaches(&self, audience: Audience<'_>, lu: LuId) -> bool {
+        self.mapping(audience, lu).is_some() && self.admits(audience)
+    }
+
+    /// Whether no host reaches a disk through `target`.
+    fn is_unused(&self, target: &Iqn) -> bool {
+        let hosts = self.map.hosts(target).map(|host| Some(&host.initiator)).filter(|host| is_real(*host));
+        let mut admitted = hosts.chain([None]).filter(|host| self.admits((target, *host)));
+        admitted.all(|host| self.view((target, host)).next().is_none())
     }
 
     fn all_mappings(&self) -> impl Iterator<Item = &'a LunMapping> {

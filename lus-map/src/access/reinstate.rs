@@ -34,14 +34,8 @@ pub fn reinstate(
     increment: &Increment,
     ended: &[Ended],
 ) -> Result<Reinstatement, Refusal> {
-    let returns = || ended.iter().filter(|it| it.is_return);
-    let places =
-        Vec::from_iter(returns().filter_map(|it| Some((place(before, after, it)?, &it.restriction))));
-    let keys = places.iter().filter_map(|place| match place {
-        (Entry::Target(target), Restriction::Key) => Some(Subject::Target(target.clone())),
-        (Entry::Host(target, host), Restriction::Key) => Some(Subject::Host(target.clone(), host.clone())),
-        _ => None,
-    });
+    let places = Vec::from_iter(ended.iter().filter_map(|end| Some((place(before, end)?, &end.restriction))));
+    let keys = ended.iter().filter_map(|end| returning_key(before, end));
     let read_only = BTreeSet::from_iter(
         places.iter().filter_map(|(place, _)| Some((place.target()?, place.host(), place.disk()?.id))),
     );
@@ -67,10 +61,19 @@ pub fn reinstate(
     })
 }
 
+/// The subject that needs a key again, if `ended` is a need for a key that can return.
+pub fn returning_key(before: &Access<'_>, ended: &Ended) -> Option<Subject> {
+    match (ended.restriction == Restriction::Key).then(|| place(before, ended))?? {
+        Entry::Target(target) => Some(Subject::Target(target)),
+        Entry::Host(target, host) => Some(Subject::Host(target, host)),
+        Entry::Mapping(..) | Entry::Disk(_) => None,
+    }
+}
+
 /// Whether `ended` is a limit that [`with_limits`] can give back.
 pub fn is_returning_limit(before: &Access<'_>, after: &Access<'_>, ended: &Ended) -> bool {
     matches!(ended.restriction, Restriction::Limits(_))
-        && place(before, after, ended).is_some_and(|it| takes_limits(after.map, &it))
+        && place(before, ended).is_some_and(|entry| takes_limits(after.map, &entry))
 }
 
 /// Extends `change`, one of the steps of a file, by those of the returning `limits` whose host or disk exists after it.
@@ -114,24 +117,21 @@ fn takes_limits(map: &LusMap, entry: &Entry) -> bool {
 }
 
 /// The entry that can take the restriction, if there is one.
-fn place(before: &Access<'_>, after: &Access<'_>, ended: &Ended) -> Option<Entry> {
-    let Ended { entry, successor, .. } = ended;
-    let is_unused = |target: &Iqn| before.mappings.keys().all(|(of, _)| *of != target);
-    match (entry, successor) {
-        // The new name of a target.
-        (Entry::Target(old), Entry::Host(new, _)) if after.map.target(old).is_none() && is_unused(new) => {
-            return Some(Entry::Target(new.clone()));
-        }
-        (_, Entry::Target(target)) => is_unused(target),
-        (_, Entry::Host(target, host)) => {
-            !ended.restriction.denies()
+fn place(before: &Access<'_>, ended: &Ended) -> Option<Entry> {
+    let Ended { entry, successor, restriction, is_return, is_foreign, .. } = ended;
+    let takes_no_access = || match successor {
+        Entry::Target(target) => before.is_unused(target),
+        Entry::Host(target, host) => {
+            !restriction.denies()
                 || !before.map.admits(target, host)
                 || before.view((target, Some(host))).next().is_none()
         }
-        (_, Entry::Mapping(_, None, _)) => entry.host().is_none() && before.rules(successor).is_none(),
-        (_, Entry::Mapping(..) | Entry::Disk(_)) => true,
-    }
-    .then(|| successor.clone())
+        Entry::Mapping(target, None, _) => {
+            entry.host().is_none() && (before.rules(successor).is_none() || before.is_unused(target))
+        }
+        Entry::Mapping(..) | Entry::Disk(_) => true,
+    };
+    (*is_return && !is_foreign && takes_no_access()).then(|| successor.clone())
 }
 
 /// Returns `None` if `place` cannot express the restriction together with its own.

@@ -14,9 +14,10 @@ mod wire;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::entry::DiskIndex;
+use super::routes::{Route, Routes};
 use super::{Access, Disk, Entry, Rules};
 use crate::model::Lu;
-use crate::value::id::Iqn;
+use crate::value::id::{Iqn, LuId};
 use crate::value::time::Timestamp;
 
 /// Name of the RADOS object, which is in the map's pool.
@@ -30,8 +31,8 @@ pub(super) const UNMAPPED_WRITES: u64 = 2048;
 /// This many of the newest entries without rules stay in a full list. Rules follow a renamed target only through them.
 const LINKS_RESERVED: usize = 4096;
 
-/// The remembered rules. A mapping without rules says that a restricted host or target had the disk, and a host without
-/// rules that it belonged to a restricted target.
+/// The remembered rules. A target with any restriction also leaves its unrestricted hosts and mappings here, because they
+/// identify its successor.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Remembered {
     /// Counts the writes of the object.
@@ -48,6 +49,8 @@ pub struct Removal {
     pub when: Timestamp,
     /// The [`Remembered::version`] that this entry was added to. It orders the entries without a clock.
     version: u64,
+    /// Whether a host of this mapping has had the disk in another target since. The mapping then identifies no successor.
+    pub(super) is_superseded: bool,
 }
 
 impl Removal {
@@ -61,6 +64,12 @@ impl Remembered {
     /// All entries.
     pub fn iter(&self) -> impl Iterator<Item = (&Entry, &Removal)> {
         self.entries.iter()
+    }
+
+    pub(super) fn oldest_first(&self) -> Vec<(&Entry, &Removal)> {
+        let mut all = Vec::from_iter(self.iter());
+        all.sort_by_key(|(_, removal)| removal.order());
+        all
     }
 
     pub(super) fn rules(&self, entry: &Entry) -> Option<&Rules> {
@@ -87,20 +96,15 @@ impl Remembered {
     pub fn merge(&mut self, saved: &Self, restored: &Access<'_>, is_foreign: bool) -> usize {
         let disks = is_foreign.then(|| DiskIndex::new(restored.map));
         // Two entries can become one at a second site, and the later one must stay.
-        let mut saved = Vec::from_iter(saved.iter());
-        saved.sort_by_key(|(_, it)| it.order());
-        for (entry, removal) in saved {
+        for (entry, removal) in saved.oldest_first() {
+            let removal = Removal { version: self.version, ..removal.clone() };
             if let Some(disks) = &disks {
-                self.insert(disks.for_other_site(entry), removal.rules.clone(), removal.when);
+                self.entries.insert(disks.for_other_site(entry), removal);
             } else if self.entries.get(entry).is_none_or(|own| own.when < removal.when) {
-                self.insert(entry.clone(), removal.rules.clone(), removal.when);
+                self.entries.insert(entry.clone(), removal);
             }
         }
         self.trim(restored)
-    }
-
-    fn insert(&mut self, entry: Entry, rules: Rules, when: Timestamp) {
-        self.entries.insert(entry, Removal { rules, when, version: self.version });
     }
 
     /// Remembers the entries that `before` has and `after` lacks. Returns the number of older entries with restrictions
@@ -126,100 +130,88 @@ impl Remembered {
         self.entries.retain(|it, _| {
             it.disk().is_none_or(|disk| !replaced.contains(&(disk.id, it.target(), it.host())))
         });
-        let mut restricted = BTreeMap::new();
-        for (rules, entry) in &removed {
-            let has_context = entry.target().is_some_and(|target| {
-                let host = entry.host();
-                *restricted.entry((target, host)).or_insert_with(|| self.is_restricted(before, target, host))
-            });
-            if !rules.is_empty() || (has_context && !matches!(entry, Entry::Target(_))) {
-                self.insert(entry.clone(), rules.clone(), now);
+        let restricted =
+            self.restricted_targets(before, removed.iter().filter_map(|(_, entry)| entry.target()).collect());
+        for (rules, entry) in removed {
+            let is_link = !matches!(entry, Entry::Target(_))
+                && entry.target().is_some_and(|target| restricted.contains(target));
+            if is_link || !rules.is_empty() {
+                self.entries
+                    .insert(entry, Removal { rules, when: now, version: self.version, is_superseded: false });
             } else {
-                self.entries.remove(entry);
+                self.entries.remove(&entry);
             }
         }
         self.trim(after)
     }
 
-    /// Whether `host`, or with `None` any present or former host, has a restriction in `target`.
-    fn is_restricted(&self, access: &Access<'_>, target: &Iqn, host: Option<&Iqn>) -> bool {
-        let has_any = |rules: Option<Rules>| rules.is_some_and(|it| !it.lasting().is_empty());
-        has_any(access.target_rules(target))
-            || match host {
-                Some(host) => {
-                    has_any(access.host_rules(target, host))
-                        || access.view((target, None)).any(|it| it.read_only)
-                }
-                None => !self.restricted_hosts(access, target).is_empty(),
-            }
+    /// Those of `targets` that have any restriction, in effect or remembered.
+    fn restricted_targets(&self, access: &Access<'_>, targets: BTreeSet<&Iqn>) -> BTreeSet<Iqn> {
+        let with_rules = self.iter().filter(|(_, removal)| !removal.rules.is_empty());
+        let remembered = BTreeSet::from_iter(with_rules.filter_map(|(entry, _)| entry.target()));
+        let is_restricted = |target: &&Iqn| {
+            let hosts = access
+                .map
+                .hosts(target)
+                .map(|host| &host.initiator)
+                .filter(|host| super::is_real(Some(host)));
+            let mut logins =
+                hosts.filter_map(|host| access.host_rules(target, host)).chain(access.target_rules(target));
+            remembered.contains(target)
+                || logins.any(|rules| !rules.lasting().is_empty())
+                || access.map.luns(target).any(|mapping| mapping.read_only)
+        };
+        targets.into_iter().filter(is_restricted).cloned().collect()
     }
 
-    /// The present and former hosts of `target` that have rules of their own.
-    fn restricted_hosts(&self, access: &Access<'_>, target: &Iqn) -> BTreeMap<Iqn, Rules> {
-        let former = self.iter().filter_map(|(entry, removal)| match entry {
-            Entry::Host(of, host) if of == target => Some((host.clone(), removal.rules.clone())),
-            _ => None,
-        });
-        let listed = access.map.hosts(target).map(|it| &it.initiator).filter(|it| super::is_real(Some(it)));
-        let mut all = BTreeMap::from_iter(former);
-        all.extend(listed.filter_map(|it| Some((it.clone(), access.host_rules(target, it)?))));
-        all.retain(|_, rules| !rules.is_empty());
-        all
-    }
-
-    /// Forgets the entries that have returned with the committed change from `before` to `after`. That change has seen
-    /// the version `seen`; later entries belong to later removals.
+    /// Forgets the entries that have returned with the committed change from `before` to `after`, and gives each new
+    /// successor the other entries of its predecessor. That change has seen the version `seen`; later entries belong to
+    /// later removals.
     pub fn drop_returns(&mut self, before: &Access<'_>, after: &Access<'_>, seen: u64) {
         if self.entries.is_empty() {
             return;
         }
-        let disks = DiskIndex::new(after.map);
-        let mut mapped = BTreeMap::<_, Vec<&Iqn>>::new();
-        after
-            .all_mappings()
-            .for_each(|it| mapped.entry((it.lu, it.host.as_ref())).or_default().push(&it.target));
-        let (mut returned, mut moves) = (Vec::new(), BTreeMap::new());
-        for (entry, removal) in self.iter().filter(|(_, it)| it.version < seen) {
-            let lu = entry.disk().and_then(|it| disks.find(it)).map(|it| it.id);
-            let is_back = match (entry, lu) {
-                (Entry::Target(_) | Entry::Host(..), _) => {
-                    before.rules(entry).is_none() && after.rules(entry).is_some()
-                }
-                (Entry::Disk(_), Some(lu)) => before.map.lu(&lu).is_none(),
-                (Entry::Mapping(from, host, _), Some(lu)) => {
-                    let host = host.as_ref();
-                    let reaches = |access: &Access<'_>, to: &Iqn| {
-                        (host.is_none() || access.admits((to, host)))
-                            && access.mapping((to, host), lu).is_some()
-                    };
-                    let mut targets =
-                        [host, None].into_iter().filter_map(|it| mapped.get(&(lu, it))).flatten();
-                    let to = targets.find(|to| reaches(after, to) && !reaches(before, to));
-                    let moves_all = host.is_none() || after.map.target(from).is_none();
-                    if let Some(to) = to.filter(|to| moves_all && **to != from) {
-                        moves.insert((from.clone(), Iqn::clone(to)), removal.when);
-                    }
-                    to.is_some()
-                }
-                (Entry::Disk(_) | Entry::Mapping(..), None) => false,
-            };
-            returned.extend(is_back.then(|| entry.clone()));
-        }
-        // A target has a new name, or its disk for all hosts has moved. The other hosts may follow later.
-        for ((from, to), when) in moves.into_iter().filter(|((from, to), _)| from.is_nqn() == to.is_nqn()) {
-            for (host, rules) in self.restricted_hosts(before, &from) {
-                let entry = Entry::Host(to.clone(), host);
-                if after.rules(&entry).is_none() && !self.entries.contains_key(&entry) {
-                    self.insert(entry, rules, when);
+        let mut known = self.clone();
+        known.entries.retain(|_, removal| removal.version < seen);
+        let routes = Routes::new(before, after, &known);
+        let lu_of = |entry: &Entry| entry.disk().and_then(|disk| routes.disks.find(disk)).map(|lu| lu.id);
+        for (old, new) in &routes.successions {
+            for (entry, removal) in known.iter().filter(|(entry, _)| entry.target() == Some(old)) {
+                let copy = entry.in_target(new);
+                if !exists(after, &copy, lu_of(entry)) {
+                    self.entries.entry(copy).or_insert_with(|| removal.clone());
                 }
             }
         }
-        returned.iter().for_each(|entry| drop(self.entries.remove(entry)));
+        // Two targets that lose a disk in the same change do not supersede each other.
+        for overlap in routes
+            .overlaps
+            .iter()
+            .filter(|overlap| overlap.is_gain || matches!(overlap.route, Route::Removed(..)))
+        {
+            let Some(entry) = overlap.route.entry(before).filter(|entry| known.entries.contains_key(entry))
+            else {
+                continue;
+            };
+            if routes.successions.contains(&(overlap.from, overlap.to)) {
+                self.entries.remove(&entry);
+            } else if let Some(removal) = self.entries.get_mut(&entry) {
+                removal.is_superseded = true;
+            }
+        }
+        let made_writable = after.all_mappings().filter(|new| {
+            !new.read_only
+                && before.mapping((&new.target, new.host.as_ref()), new.lu).is_none_or(|old| old.read_only)
+        });
+        let made_writable = BTreeSet::from_iter(made_writable.map(|mapping| (&mapping.target, mapping.lu)));
+        self.entries.retain(|entry, removal| {
+            let lu = lu_of(entry);
+            // A mapping for all hosts can return as one for each host. It is lifted once any of them may write.
+            let is_lifted = matches!((entry, lu), (Entry::Mapping(target, None, _), Some(lu)) if made_writable.contains(&(target, lu)));
+            let is_back = exists(after, entry, lu) && !exists(before, entry, lu);
+            removal.version >= seen || !(is_back || is_lifted)
+        });
         self.trim(after);
-    }
-
-    pub(super) fn order_of(&self, entry: &Entry) -> Option<(u64, Timestamp)> {
-        self.entries.get(entry).map(Removal::order)
     }
 
     /// Enforces the bounds. Entries without rules go first, except the reserved ones, and among equals the oldest.
@@ -243,5 +235,16 @@ impl Remembered {
         });
         let excess = Vec::from_iter(excess.map(|(entry, _)| entry.clone()));
         excess.iter().filter_map(|it| self.entries.remove(it)).filter(|it| !it.rules.is_empty()).count()
+    }
+}
+
+/// Whether `entry` is in effect. `lu` is the present ID of its disk.
+fn exists(access: &Access<'_>, entry: &Entry, lu: Option<LuId>) -> bool {
+    match (entry, lu) {
+        (Entry::Target(_) | Entry::Host(..), _) => access.rules(entry).is_some(),
+        (Entry::Mapping(target, None, _), Some(lu)) => access.mapping((target, None), lu).is_some(),
+        (Entry::Mapping(target, host, _), Some(lu)) => access.reaches((target, host.as_ref()), lu),
+        (Entry::Disk(_), Some(lu)) => access.map.lu(&lu).is_some(),
+        (Entry::Mapping(..) | Entry::Disk(_), None) => false,
     }
 }

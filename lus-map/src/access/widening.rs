@@ -3,20 +3,18 @@
 //! Invariants:
 //! - If a login, a read or a write is possible only after the change, a widening names its host, target or disk.
 //! - A rule that goes away together with the access that it restricted is no widening, until that access returns.
-//! - A host that gets a disk is compared with the way in which it had that disk, also through another target.
+//! - A host is compared with its earlier access to the same target, or to the one that this target succeeds. The rules of
+//!   other targets are only reported, unless the change itself moves the host's disk from one target to another.
 
-use std::cell::OnceCell;
-use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use super::entry::DiskIndex;
+use super::routes::{Overlap, Route, Routes};
 use super::{Access, Audience, Disk, Entry, Remembered, Restriction, Rules, is_real};
 use crate::model::LunMapping;
 use crate::model::key::HostKey;
 use crate::tls::TlsKey;
-use crate::value::id::{Iqn, LuId};
-use crate::value::time::Timestamp;
+use crate::value::id::Iqn;
 
 /// A restriction that no longer applies.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -31,12 +29,14 @@ pub struct Ended {
     pub is_return: bool,
     /// Whether other rules have the same effect, so that no access widens.
     pub is_covered: bool,
+    /// Whether the restriction was made for another target, so that it neither returns nor needs a confirmation.
+    pub is_foreign: bool,
 }
 
 impl Ended {
     /// Whether a request passes that the restriction has rejected. Only that may need a confirmation.
     pub fn widens(&self) -> bool {
-        !self.is_covered && self.restriction.denies()
+        !self.is_covered && !self.is_foreign && self.restriction.denies()
     }
 }
 
@@ -84,8 +84,7 @@ fn tls_keys<'a>(access: &Access<'a>, (target, host): Audience<'_>) -> &'a [TlsKe
 
 /// Lists the restrictions that `before` has, or that are `remembered`, and that `after` lacks.
 pub fn ended(before: &Access<'_>, after: &Access<'_>, remembered: &Remembered) -> Vec<Ended> {
-    let comparison =
-        Comparison { before, after, remembered, disks: OnceCell::new(), routes: OnceCell::new() };
+    let comparison = Comparison { before, after, remembered, routes: Routes::new(before, after, remembered) };
     let mut audiences: BTreeSet<Audience<'_>> = before.audiences();
     // An open target also admits the restricted hosts of other targets.
     let named = audiences.iter().filter_map(|it| it.1).chain(remembered.iter().filter_map(|it| it.0.host()));
@@ -105,6 +104,7 @@ pub fn ended(before: &Access<'_>, after: &Access<'_>, remembered: &Remembered) -
             continue;
         }
         found.extend(comparison.compare(&entry, &entry));
+        found.extend(comparison.of_predecessors(audience));
         let is_new = host.is_some() && !before.admits(audience);
         let changed = match host {
             _ if is_new => after.view(audience).collect(),
@@ -117,6 +117,7 @@ pub fn ended(before: &Access<'_>, after: &Access<'_>, remembered: &Remembered) -
         };
         found.extend(changed.into_iter().flat_map(|new| comparison.of_mapping(audience, is_new, new)));
     }
+    found.extend(comparison.routes.overlaps.iter().flat_map(|overlap| comparison.of_other_target(overlap)));
     let mut seen = BTreeSet::new();
     found.retain(|it| seen.insert((it.entry.clone(), it.successor.clone(), it.restriction.to_string())));
     found
@@ -126,22 +127,14 @@ fn login_entry((target, host): Audience<'_>) -> Entry {
     host.map_or_else(|| Entry::Target(target.clone()), |host| Entry::Host(target.clone(), host.clone()))
 }
 
-/// The present and remembered mappings, by their LU in the new map and by their host.
-type Routes<'a> = BTreeMap<(LuId, Option<&'a Iqn>), Vec<Entry>>;
-
 struct Comparison<'a> {
     before: &'a Access<'a>,
     after: &'a Access<'a>,
     remembered: &'a Remembered,
-    disks: OnceCell<DiskIndex<'a>>,
-    routes: OnceCell<Routes<'a>>,
+    routes: Routes<'a>,
 }
 
 impl<'a> Comparison<'a> {
-    fn disks(&self) -> &DiskIndex<'a> {
-        self.disks.get_or_init(|| DiskIndex::new(self.after.map))
-    }
-
     /// The restrictions of `entry` that `successor` lacks.
     fn compare(&self, entry: &Entry, successor: &Entry) -> Vec<Ended> {
         let present = self.before.rules(entry).filter(|_| {
@@ -168,6 +161,7 @@ impl<'a> Comparison<'a> {
             successor: successor.clone(),
             restriction,
             is_return,
+            is_foreign: false,
         });
         // One key can replace another, and the rule of one target can replace that of another.
         let is_replaced = |it: &Ended| it.restriction == Restriction::Key || entry.host() != successor.host();
@@ -195,11 +189,12 @@ impl<'a> Comparison<'a> {
         let changed = self.before.map.lus().filter(|old| {
             self.after.map.lu(&old.id).is_none_or(|new| Rules::of_disk(new) != Rules::of_disk(old))
         });
-        let present = changed.map(Disk::of).filter_map(|old| Some((self.disks().find(&old)?, old)));
+        let present = changed.map(Disk::of).filter_map(|old| Some((self.routes.disks.find(&old)?, old)));
         let returning = self.remembered.iter().filter_map(|(entry, _)| match entry {
-            Entry::Disk(old) => {
-                Some((self.disks().find(old).filter(|it| self.before.map.lu(&it.id).is_none())?, old.clone()))
-            }
+            Entry::Disk(old) => Some((
+                self.routes.disks.find(old).filter(|it| self.before.map.lu(&it.id).is_none())?,
+                old.clone(),
+            )),
             _ => None,
         });
         let pairs = present.chain(returning);
@@ -213,100 +208,64 @@ impl<'a> Comparison<'a> {
         all.filter(|new| rules_before(new.lu) != Some(Rules::of_mapping(new))).collect()
     }
 
-    /// Compares the way of `audience` to a disk, through the mapping `new`, with its former way.
-    fn of_mapping(&self, audience @ (_, host): Audience<'a>, is_new: bool, new: &LunMapping) -> Vec<Ended> {
-        if let Some(old) = self.before.mapping(audience, new.lu).filter(|_| !is_new) {
-            return Entry::of_mapping(self.before.map, old)
-                .map(|old| self.compare_mappings(&old, new))
-                .unwrap_or_default();
-        }
-        let [likely, certain] = [true, false].map(|presumes| self.routes_of(audience, new.lu, presumes));
-        let mut ends = self.of_routes(audience, &likely, new);
-        // A mapping for all hosts may date from the host's absence, so it does not show that the host could write.
-        if host.is_some() && certain != likely {
-            let hidden = self.of_routes(audience, &certain, new);
-            ends.extend(hidden.into_iter().filter(|it| it.restriction == Restriction::ReadOnly));
+    /// The removed targets whose successor `target` becomes.
+    fn predecessors(&self, target: &Iqn) -> impl Iterator<Item = &'a Iqn> {
+        self.routes.successions.iter().filter(move |(_, new)| *new == target).map(|(old, _)| *old)
+    }
+
+    /// Compares the rules for the logins of `audience` with those in the predecessors of its target.
+    fn of_predecessors(&self, audience @ (target, host): Audience<'a>) -> Vec<Ended> {
+        let successor = login_entry(audience);
+        let mut ends = Vec::from_iter(
+            self.predecessors(target).flat_map(|old| self.compare(&login_entry((old, host)), &successor)),
+        );
+        for end in &mut ends {
+            // The administrator has already chosen the networks of the new entry.
+            end.is_foreign = self.before.rules(&successor).is_some_and(|own| match end.restriction {
+                Restriction::Sources(_) => !own.sources.is_empty(),
+                Restriction::Portals(_) => !own.portals.is_empty(),
+                _ => false,
+            });
         }
         ends
     }
 
-    fn compare_mappings(&self, old: &Entry, new: &LunMapping) -> Vec<Ended> {
-        Entry::of_mapping(self.after.map, new).map(|it| self.compare(old, &it)).unwrap_or_default()
-    }
-
-    /// Compares the mapping `new` with the closest of the former `routes`.
-    fn of_routes(
+    /// Compares the mapping `new` with the one through which `audience` had the disk.
+    fn of_mapping(
         &self,
         audience @ (target, host): Audience<'a>,
-        routes: &[(&Iqn, &Entry)],
+        is_new: bool,
         new: &LunMapping,
     ) -> Vec<Ended> {
-        let compare = |old: &Entry| self.compare_mappings(old, new);
-        // In the same target, the rules of the target and of the host have been compared already.
-        if let Some((_, old)) = routes.iter().find(|(through, _)| *through == target) {
-            return compare(old);
+        if let Some(old) = self.before.mapping(audience, new.lu).filter(|_| !is_new) {
+            return self.compare_mappings(Route::Present(old), new);
         }
-        let through = |(other, old): (&Iqn, &Entry)| {
-            // For an unlisted host, the comparison of the mappings for all hosts has covered the target's rules.
-            let is_listed = host.is_none_or(|host| self.after.map.host(target, host).is_some());
-            let owners = BTreeSet::from([host, host.filter(|_| !is_listed && old.host().is_none())]);
-            let logins = owners
-                .into_iter()
-                .flat_map(|it| self.compare(&login_entry((other, it)), &login_entry(audience)));
-            // Limits do not extend to a second way to the disk.
-            let stays = self.after.admits((other, host)) && self.after.rules(old).is_some();
-            Vec::from_iter(logins.chain(compare(old)).filter(|it| it.restriction.denies() || !stays))
-        };
-        let widened = |ends: &Vec<Ended>| {
-            (ends.iter().filter(|it| it.widens()).count(), ends.iter().filter(|it| !it.is_covered).count())
-        };
-        routes.iter().copied().map(through).min_by_key(widened).unwrap_or_default()
+        let targets = [target].into_iter().chain(self.predecessors(target));
+        let routes = targets.filter_map(|target| self.routes.route((target, host), new.lu));
+        routes.flat_map(|old| self.compare_mappings(old, new)).collect()
     }
 
-    /// The mappings through which the host has `lu`, or else had it last, each after its target. With `presumes`, they
-    /// include the mappings for all hosts that it may have had.
-    fn routes_of(&self, (target, host): Audience<'a>, lu: LuId, presumes: bool) -> Vec<(&Iqn, &Entry)> {
-        let routes = self.routes.get_or_init(|| self.index_routes());
-        let of =
-            |host| routes.get(&(lu, host)).into_iter().flatten().filter_map(|it| Some((it.target()?, it)));
-        let applies = |(through, shared): &(&Iqn, &Entry)| {
-            if !presumes {
-                return self.before.admits((through, host)) && self.before.rules(shared).is_some();
-            }
-            self.before.admits((through, host))
-                || self.remembered.rules(&login_entry((through, host))).is_some()
-                || self.after.map.target(through).is_none()
-                || (*through == target && self.before.rules(shared).is_none())
-        };
-        let own = || of(host).filter(|_| host.is_some());
-        let shared = of(None).filter(applies).filter(|(through, _)| own().all(|(it, _)| it != *through));
-        let mut all = Vec::from_iter(own().chain(shared));
-        // Access that was revoked earlier does not excuse the end of a later restriction.
-        let recency = |it: &Entry| match self.before.rules(it) {
-            Some(_) => Some((u64::MAX, Timestamp(0))),
-            None => self.remembered.order_of(it),
-        };
-        let latest = all.iter().filter_map(|(_, it)| recency(it)).max();
-        all.retain(|(through, it)| recency(it) == latest || (*through == target && it.host().is_some()));
-        // One target can have entries under several names of the disk, of which the first counts.
-        all.sort_by_key(|(_, it)| Reverse(recency(it)));
-        all
+    fn compare_mappings(&self, old: Route<'_>, new: &LunMapping) -> Vec<Ended> {
+        let entries = old.entry(self.before).zip(Entry::of_mapping(self.after.map, new));
+        entries.map(|(old, new)| self.compare(&old, &new)).unwrap_or_default()
     }
 
-    fn index_routes(&self) -> Routes<'a> {
-        let (before, mut routes) = (self.before, Routes::new());
-        let mut add = |host, entry: Entry| {
-            if let Some(lu) = entry.disk().and_then(|it| self.disks().find(it)) {
-                routes.entry((lu.id, host)).or_default().push(entry);
-            }
+    /// Lists the restrictions under which a host has or had a disk in a target that is no predecessor of its new one.
+    fn of_other_target(&self, &Overlap { route, from, to, host, lu, is_gain }: &Overlap<'a>) -> Vec<Ended> {
+        let returns = matches!(self.routes.route((to, host), lu), Some(own @ Route::Removed(..)) if !own.is_superseded());
+        let is_compared = returns || self.routes.successions.contains(&(from, to));
+        let Some(new) = self.after.mapping((to, host), lu).filter(|_| is_gain && !is_compared) else {
+            return Vec::new();
         };
-        for mapping in before.all_mappings() {
-            Entry::of_mapping(before.map, mapping).into_iter().for_each(|it| add(mapping.host.as_ref(), it));
-        }
-        for (entry, _) in self.remembered.iter().filter(|(it, _)| matches!(it, Entry::Mapping(..))) {
-            add(entry.host(), entry.clone());
-        }
-        routes
+        let stays = self.after.reaches((from, host), lu);
+        let is_moved =
+            !stays && matches!(route, Route::Present(old) if self.before.reaches((from, host), old.lu));
+        let logins = BTreeSet::from([None, host]).into_iter();
+        let logins = logins.flat_map(|old| self.compare(&login_entry((from, old)), &login_entry((to, host))));
+        // Limits do not extend to a second way to the disk.
+        let ends =
+            logins.chain(self.compare_mappings(route, new)).filter(|end| end.restriction.denies() || !stays);
+        ends.map(|end| Ended { is_foreign: !is_moved, ..end }).collect()
     }
 }
 

@@ -7,5 +7,6 @@ mod failure_detection;
 mod lun_reuse;
 mod model;
 mod nvme;
+mod remembered;
 mod scale;
 mod wire;

@@ -1,4 +1,4 @@
-"""Removes, renames and adds in separate commands, as Cinder and the Ceph Dashboard do. No host may gain access on the way."""
+"""Removes, renames and adds in separate commands, as Cinder and the Ceph Dashboard do. No host may gain or lose access on the way."""
 
 import json
 
@@ -14,6 +14,7 @@ ELSEWHERE = "127.9.9.9"
 # The access that each host must have, by the end of its name.
 EXPECTED = {"free": "write", "reader": "read", "member": "read", "remote": "none", "keyed": "none"}
 HOSTS = {role: f"{qa.IQN}:returning-{role}" for role in EXPECTED}
+NEWCOMER = f"{qa.IQN}:newcomer"
 
 
 def _access(world: World, target: str, host: str) -> str:
@@ -30,13 +31,14 @@ def _access(world: World, target: str, host: str) -> str:
         initiator.log_out()
 
 
-def _check(world: World, target: str) -> None:
-    def await_access(host: str, expected: str) -> None:
-        qa.await_true(f"{host} has the access '{expected}'", lambda: _access(world, target, host) == expected, SETTLE_S, pause=0.5)
+def _await_access(world: World, target: str, host: str, expected: str) -> None:
+    qa.await_true(f"{host} has the access '{expected}'", lambda: _access(world, target, host) == expected, SETTLE_S, pause=0.5)
 
+
+def _check(world: World, target: str) -> None:
     # The unrestricted host shows that the daemons have the target.
     for role, host in HOSTS.items():
-        await_access(host, EXPECTED[role])
+        _await_access(world, target, host, EXPECTED[role])
 
 
 def _add(world: World, target: str, disk: str, *fields: str) -> None:
@@ -59,11 +61,24 @@ def _apply_is_refused(world: World, target: str, disk: str) -> None:
     qa.require(not result.ok and named == EXPECTED.keys() - {"free"}, f"apply must name exactly the restricted hosts: {result.output}")
 
 
+def _check_other_target(world: World, target: str, other: str, disk: str) -> None:
+    """The restrictions of a removed target reach neither a target that has already taken its disk over, nor a new host."""
+    world.must("lus target allow", target, ELSEWHERE)
+    world.must("PUT target", other)
+    world.must("PUT client", other, HOSTS["remote"])
+    world.must("lus lun map", other, disk)
+    world.must("lus target rm", target, REALLY)
+    world.must("PUT client", other, NEWCOMER)
+    for host in (HOSTS["remote"], NEWCOMER):
+        _await_access(world, other, host, "write")
+
+
 @action("access", 1)
 def remove_rename_and_add(world: World, choices: Choices) -> None:
     """The target and its disk exist only during this step, so the model need not know them."""
     old, disk = f"{world.other_target}-old{world.step}", world.new_name(choices, world.site.pools[0])
     new = f"{world.other_target}-new{world.step}" if choices.chance("rename the target", 0.7) else old
+    other = f"{world.other_target}-other{world.step}"
     world.keeps_restrictions = True
     try:
         _add(world, old, disk, "size=4M")
@@ -86,10 +101,11 @@ def remove_rename_and_add(world: World, choices: Choices) -> None:
         _apply_is_refused(world, new, disk)
         _add(world, new, disk)
         _check(world, new)
+        _check_other_target(world, new, other, disk)
         world.site.checked["returning hosts"] += len(HOSTS)
     finally:
         world.keeps_restrictions = False
-        for target in sorted({old, new}):
+        for target in sorted({old, new, other}):
             world.run("lus target rm", target, REALLY, "--if-exists")
             world.run("lus restriction rm", "--target", target, "--if-exists")
         world.run("lus lu rm", disk, REALLY, "--if-exists")

@@ -62,6 +62,7 @@ fn encode(entry: &Entry, removal: &Removal) -> pb::Removal {
         key: *key,
         limits: encode_limits(*limits),
         read_only: *read_only,
+        superseded: removal.is_superseded,
     }
 }
 
@@ -86,5 +87,13 @@ fn decode(stored: pb::Removal) -> Result<(Entry, Removal), String> {
         limits: limits(stored.limits),
         read_only: stored.read_only,
     };
-    Ok((entry, Removal { rules, when: Timestamp(stored.when_us), version: stored.version }))
+    Ok((
+        entry,
+        Removal {
+            rules,
+            when: Timestamp(stored.when_us),
+            version: stored.version,
+            is_superseded: stored.superseded,
+        },
+    ))
 }

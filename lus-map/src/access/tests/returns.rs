@@ -30,7 +30,7 @@ impl Client {
         let map = then(&self.map, |_, _| Ok(kept.change.clone()));
         assert_eq!(map.check(), Ok(()));
         let after = Access::new(&map, Some(&secrets));
-        if ended(&before, &after, &self.remembered).iter().any(|it| !it.is_covered) {
+        if ended(&before, &after, &self.remembered).iter().any(|end| !end.is_covered && !end.is_foreign) {
             return false;
         }
         self.remembered.add_removals(&before, &after, START);
@@ -49,6 +49,10 @@ impl Client {
 
     fn add_host(&mut self, target: &Iqn, host: usize) -> bool {
         self.send(|map, origin| change::host::add(map, origin, target, &host_name(host)))
+    }
+
+    fn remove_target(&mut self) {
+        assert!(self.send(|map, origin| change::target::remove(map, origin, &target(), true)));
     }
 
     fn remove_host(&mut self, host: usize) {
@@ -117,10 +121,10 @@ fn with_host(host: HostEntry) -> Client {
 }
 
 #[test]
-fn host_that_uses_another_target_is_refused_instead_of_being_restricted_there() {
+fn host_that_uses_the_successor_is_refused_instead_of_being_restricted_there() {
     let mut client = with_host(HostEntry { rule: 1, own: [Some(true), None], ..HostEntry::default() });
     let other: Iqn = "nqn.other".parse().unwrap();
-    client.remove_host(0);
+    client.remove_target();
     assert!(client.send(|map, origin| change::target::create(map, origin, &other, false)));
     assert!(client.add_host(&other, 0) && client.attach(&other, Some(0), 1));
     assert!(!client.attach(&other, Some(0), 0));
@@ -128,11 +132,49 @@ fn host_that_uses_another_target_is_refused_instead_of_being_restricted_there() 
 }
 
 #[test]
+fn rule_of_another_target_is_reported_and_counts_only_if_the_same_change_moves_the_disk() {
+    let other: Iqn = "nqn.other".parse().unwrap();
+    let start = with_host(HostEntry { rule: 1, own: [Some(false), None], ..HostEntry::default() }).map;
+    let start = then(&start, |map, origin| change::target::create(map, origin, &other, false));
+    let start = then(&start, |map, origin| change::host::add(map, origin, &other, &host_name(0)));
+    let remove = |map: &LusMap| {
+        then(map, |map, origin| change::host::remove(map, origin, &target(), &host_name(0), true))
+    };
+    let add = |map: &LusMap| {
+        then(map, |map, origin| {
+            change::lun::map(map, origin, &mapping(&other, Some(0), 0, true), &Logins::default())
+        })
+    };
+    let (without, mut remembered) = (remove(&start), Remembered::default());
+    remembered.add_removals(&Access::new(&start, None), &Access::new(&without, None), START);
+    let none = Remembered::default();
+    for (before, after, remembered, widens) in
+        [(&without, add(&without), &remembered, false), (&start, add(&without), &none, true)]
+    {
+        let ends = ended(&Access::new(before, None), &Access::new(&after, None), remembered);
+        assert_eq!(Vec::from_iter(ends.iter().map(Ended::widens)), [widens; 2], "{ends:?}");
+    }
+}
+
+#[test]
+fn rule_of_an_open_target_follows_its_disk_to_a_successor() {
+    for open in [false, true] {
+        let mut client =
+            Client::new(Site { open: true, rule: 1, shared: [Some(true), None], ..Site::default() }.build());
+        let other: Iqn = "nqn.other".parse().unwrap();
+        client.remove_target();
+        assert!(client.send(|map, origin| change::target::create(map, origin, &other, open)));
+        assert!(client.attach(&other, None, 0) && client.add_host(&other, 0));
+        assert_eq!(client.map.target(&other).unwrap().allow, networks(1));
+    }
+}
+
+#[test]
 fn read_only_host_cannot_write_through_a_mapping_for_all_hosts_or_an_open_target() {
     for open in [false, true] {
         let mut client = with_host(HostEntry { own: [Some(false), None], ..HostEntry::default() });
         let other: Iqn = "nqn.other".parse().unwrap();
-        client.remove_host(0);
+        client.remove_target();
         assert!(client.send(|map, origin| change::target::create(map, origin, &other, open)));
         assert!(!(client.attach(&other, None, 0) && client.add_host(&other, 0)));
     }
@@ -181,7 +223,7 @@ fn limits_and_portals_return() {
 }
 
 #[test]
-fn limits_follow_a_host_to_a_target_in_which_it_has_disks() {
+fn limits_follow_a_host_to_a_successor_in_which_it_has_disks() {
     let (other, host): (Iqn, _) = ("nqn.other".parse().unwrap(), host_name(0));
     let old = LimitsUpdate { iops: Some(Some(100)), write_iops: Some(Some(80)), ..LimitsUpdate::default() };
     let own = LimitsUpdate { iops: Some(Some(500)), write_iops: Some(Some(50)), ..LimitsUpdate::default() };
@@ -191,7 +233,7 @@ fn limits_follow_a_host_to_a_target_in_which_it_has_disks() {
         assert!(client.send(|map, origin| change::target::create(map, origin, &other, false)));
         assert!(client.add_host(&other, 0) && client.attach(&other, Some(0), 1));
         client.map = then(&client.map, |map, origin| change::host::limit(map, origin, &other, &host, &own));
-        client.remove_host(0);
+        client.remove_target();
         assert!(client.attach(&other, Some(0), 0));
         assert_eq!(client.map.host(&other, &host).unwrap().limits.to_string(), wanted);
     }

@@ -93,7 +93,7 @@ impl Attempt<'_> {
         self.notes.extend(protection::warning(&ends, self.before, &after));
         let new = Access::new(&after, secrets.as_ref());
         if let Some(stored) = stored {
-            let evicted = remembered.add_removals(&old, &new, self.session.now());
+            let evicted = remembered.add_removals(&old, &new, self.increment.origin.when);
             // Rules from an outdated map must not replace those that a later removal has stored.
             if remembered != stored {
                 if store.epoch().await? != self.before.epoch() {

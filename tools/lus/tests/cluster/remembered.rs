@@ -74,7 +74,7 @@ fn remembered_limits_need_no_confirmation_and_return_unless_the_file_ends_them()
 }
 
 #[test]
-fn apply_gives_limits_back_in_a_target_in_which_the_host_has_disks() {
+fn apply_only_reports_the_rules_of_a_removed_target_if_the_disk_goes_to_an_older_one() {
     let (f, file) = (Fixture::new(), tempfile::NamedTempFile::new().unwrap());
     let target = |name, disk, iops| json!({"name": name, "hosts": [{"name": HOST, "limits": {"iops": iops}, "luns": [disk]}]});
     let disks = ["null:a", "null:b"].map(|name| json!({"name": name, "size": "4M"}));
@@ -85,8 +85,8 @@ fn apply_gives_limits_back_in_a_target_in_which_the_host_has_disks() {
     fs::write(&file, returned.to_string()).unwrap();
     let command = format!("apply -i {}", file.path().display());
     let said = run(&f, &command);
-    assert!(said.contains("this keeps the limits (100 IOPS)"), "{said}");
-    assert_eq!(f.lus(&format!("host ls {RENAMED} -f json")).json()[0]["limits"]["iops"], 100);
+    assert!(said.contains("this ends the limits (100 IOPS)"), "{said}");
+    assert_eq!(f.lus(&format!("host ls {RENAMED} -f json")).json()[0]["limits"]["iops"], 500);
     assert!(run(&f, &command).contains("nothing to change"));
 }
 
