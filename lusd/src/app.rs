@@ -455,6 +455,7 @@ async fn serve(registered: Registered, again: bool) -> anyhow::Result<Running> {
         clients,
         store: store.clone(),
         follower,
+        secrets: Some(secrets.refresher()),
         links: peers.clone().map(|peers| Arc::new(peers) as Arc<dyn PeerLinks>),
         service: service.tasks.clone(),
         crashes: recorder.tracker.clone(),

@@ -60,7 +60,7 @@ pub use rados::RadosObjects;
 pub use record::{RecordStore, RecordWrite, TransitionError};
 pub use report::ReportQueries;
 pub use request::IncomingRequest;
-pub use secrets::{SecretStore, SecretWatch, SecretsError};
+pub use secrets::{SecretRefresher, SecretStore, SecretWatch, SecretsError};
 pub use snapshots::{NewSet, SINGLE_CREATE_TIMEOUT, SnapshotCatalog, SnapshotError, TakenSet};
 pub use store::MapStore;
 #[cfg(any(test, feature = "memory"))]

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use lus_map::secrets::{CHALLENGE_KEY_BYTES, SECRETS_BYTES_MAX, SECRETS_OBJECT, SECRETS_VERSION_XATTR};
 use lus_map::{Corrupt, Secrets, SecretsChangeError};
 use lusd_ceph::{Error, Pool};
+use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::MissedTickBehavior;
 
@@ -22,7 +23,7 @@ const NOTIFY_TIMEOUT: Duration = Duration::from_secs(1);
 const WATCH_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval for polling the version of the secrets, in case a notify was missed.
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
-/// Delay between attempts to re-establish a broken watch.
+/// Delay between attempts to re-establish a broken watch, or to make a read that was requested.
 const REWATCH_DELAY: Duration = Duration::from_secs(1);
 
 /// Access to a cluster's CHAP secrets. Cheap to clone.
@@ -171,11 +172,41 @@ fn write_of(secrets: &Secrets) -> Write {
 
 /// A background task that watches the CHAP secrets for changes. Dropping this handle stops the task.
 #[derive(Debug)]
-pub struct SecretWatch(JoinHandle<()>);
+pub struct SecretWatch {
+    task: JoinHandle<()>,
+    refresher: SecretRefresher,
+}
+
+/// Makes a [`SecretWatch`] read the secrets now.
+#[derive(Debug, Clone)]
+pub struct SecretRefresher {
+    /// The number of the latest request.
+    requested: watch::Sender<u64>,
+    /// The number of the latest request that preceded a successful read.
+    served: watch::Receiver<u64>,
+}
+
+impl SecretRefresher {
+    /// Completes when the watch has applied all secrets that were stored before this call. It never completes while
+    /// they cannot be read, or after the watch has stopped.
+    pub fn refresh(&self) -> impl Future<Output = ()> + use<> {
+        let mut number = 0;
+        self.requested.send_modify(|latest| {
+            *latest += 1;
+            number = *latest;
+        });
+        let mut served = self.served.clone();
+        async move {
+            if served.wait_for(|served| *served >= number).await.is_err() {
+                std::future::pending().await
+            }
+        }
+    }
+}
 
 impl Drop for SecretWatch {
     fn drop(&mut self) {
-        self.0.abort();
+        self.task.abort();
     }
 }
 
@@ -197,8 +228,16 @@ impl SecretWatch {
         let secrets = store.read_or_create(challenge_key).await?;
         let version = secrets.version();
         apply(secrets);
-        let follower = Follower { store, version, watch: Some(watch), apply };
-        Ok(Self(tokio::spawn(follower.run())))
+        let (requests, requested) = watch::channel(0);
+        let served = watch::Sender::new(0);
+        let refresher = SecretRefresher { requested: requests, served: served.subscribe() };
+        let follower = Follower { store, version, watch: Some(watch), requested, served, apply };
+        Ok(Self { task: tokio::spawn(follower.run()), refresher })
+    }
+
+    /// Returns a handle that makes this watch read the secrets.
+    pub fn refresher(&self) -> SecretRefresher {
+        self.refresher.clone()
     }
 }
 
@@ -206,6 +245,8 @@ struct Follower<F> {
     store: SecretStore,
     version: u64,
     watch: Option<Box<dyn ObjectWatch>>,
+    requested: watch::Receiver<u64>,
+    served: watch::Sender<u64>,
     apply: F,
 }
 
@@ -214,10 +255,11 @@ impl<F: Fn(Secrets) + Send> Follower<F> {
         let mut poll = tokio::time::interval_at(tokio::time::Instant::now() + POLL_INTERVAL, POLL_INTERVAL);
         poll.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
-            let retry = self.watch.is_none();
+            let retry = self.watch.is_none() || *self.served.borrow() < *self.requested.borrow();
             let event = tokio::select! {
                 _ = poll.tick() => None,
                 () = tokio::time::sleep(REWATCH_DELAY), if retry => None,
+                Ok(()) = self.requested.changed() => None,
                 event = next(&mut self.watch) => Some(event),
             };
             let acknowledge = match event {
@@ -234,6 +276,7 @@ impl<F: Fn(Secrets) + Send> Follower<F> {
                     None
                 }
             };
+            let request = *self.requested.borrow_and_update();
             match self.refresh().await {
                 // Leave the secrets' version out of the acknowledgement, so that the sender of the notify can tell that
                 // this daemon still has the old secrets.
@@ -241,6 +284,7 @@ impl<F: Fn(Secrets) + Send> Follower<F> {
                     tracing::warn!(%error, "cannot refresh the CHAP secrets; using the last version read")
                 }
                 Ok(()) => {
+                    self.served.send_replace(request);
                     if let Some(acknowledge) = acknowledge {
                         acknowledge(self.version.to_string().as_bytes());
                     }

@@ -30,7 +30,8 @@ use anyhow::Context;
 use lus_map::liveness::{heartbeats, watchers};
 use lus_map::{InstanceKey, LusMap};
 use lus_map_store::{
-    AckWhen, ActivityReporter, IncomingRequest, MapStore, MapWatch, RecordStore, WatchOptions,
+    AckWhen, ActivityReporter, IncomingRequest, MapStore, MapWatch, RecordStore, SecretRefresher,
+    WatchOptions,
 };
 use lusd_block::shard::Pinger;
 use lusd_common::health::HealthChecks;
@@ -151,6 +152,8 @@ pub struct Setup {
     pub store: MapStore,
     /// The daemon's watch on the map.
     pub follower: MapFollower,
+    /// Reads the secrets before a map admits new hosts. The simulation has none.
+    pub secrets: Option<SecretRefresher>,
     /// The links to other daemons, if they could be set up.
     pub links: Option<Arc<dyn PeerLinks>>,
     /// The SCSI task layer, through which hosts see the LUs.
@@ -231,8 +234,15 @@ impl<F: FrontEnd> ControlPlane<F> {
             Some(control) => PoolUsageMonitor::follow(control.clone(), settings.pool_usage_interval),
             None => PoolUsageMonitor::disabled(),
         };
-        let mut reconciler =
-            Reconciler::start(shared.clone(), service.clone(), local, follow.clone(), pool_usage, router);
+        let mut reconciler = Reconciler::start(
+            shared.clone(),
+            service.clone(),
+            local,
+            follow.clone(),
+            pool_usage,
+            router,
+            setup.secrets.take(),
+        );
         reconciler.answer(shared.clone(), requests);
         let mut scanned = reconciler.initial_scan_done.clone();
         let (fenced, _) = tokio::join!(

@@ -1,5 +1,6 @@
 //! The daemon's part in the LUS map: registration, leadership, and applying each new epoch.
 
+mod admission;
 mod enforce;
 pub mod errors;
 pub mod fences;

@@ -104,9 +104,9 @@ impl TargetView {
         }
     }
 
-    /// True when `initiator` may log in.
+    /// True when `initiator` may log in. The REST API's placeholder only reserves LUNs, and never may.
     pub fn admits(&self, initiator: &str) -> bool {
-        self.open || self.hosts.contains(initiator)
+        (self.open || self.hosts.contains(initiator)) && initiator != lus_map::PLACEHOLDER_IQN
     }
 
     /// Whether `initiator` may use the portal at this address.
@@ -295,6 +295,8 @@ mod tests {
         assert!(target.admits("iqn.a:x") && !target.admits("iqn.a:y"));
         target.open = true;
         assert!(target.admits("iqn.a:y"));
+        target.hosts.insert(lus_map::PLACEHOLDER_IQN.to_owned());
+        assert!(!target.admits(lus_map::PLACEHOLDER_IQN));
     }
 
     #[test]

@@ -293,6 +293,7 @@ async fn register(
         service: daemon.service.clone(),
         crashes: daemon.crashes.clone(),
         on_drain_progress: |_| {},
+        secrets: None,
         disabled_rules: DisabledRules {
             await_holder: sim.is_disabled(Rule::HolderAwaited),
             restore_fences: sim.is_disabled(Rule::FencesKept),

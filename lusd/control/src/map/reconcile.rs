@@ -8,13 +8,14 @@ use std::time::Duration;
 use lus_map::access::revoked_lus;
 use lus_map::change::daemon;
 use lus_map::{DaemonId, Epoch, Iqn, Lu, LuId, LusMap, MapDiff, WRITER};
-use lus_map_store::{IncomingRequest, MapWatch};
+use lus_map_store::{IncomingRequest, MapWatch, SecretRefresher};
 use lusd_tasks::forward::SharedRouter;
 use lusd_tasks::service::TaskService;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::{JoinHandle, JoinSet};
 use tracing::{debug, info, warn};
 
+use super::admission::Admission;
 use super::view::{self, LocalDaemon, Ports, Units, ViewBuilder};
 use super::{enforce, fences};
 use crate::describe;
@@ -84,6 +85,7 @@ impl Reconciler {
         follow: Arc<MapWatch>,
         rooms: PoolUsageMonitor,
         router: Option<SharedRouter>,
+        secrets: Option<SecretRefresher>,
     ) -> Self {
         let (stop, stopped) = oneshot::channel();
         let mut helpers = JoinSet::new();
@@ -109,6 +111,7 @@ impl Reconciler {
             failing: MediumErrorMonitor::default(),
             rooms,
             viewer: ViewBuilder::default(),
+            admission: Admission::new(secrets),
             ports: Ports::default(),
             router,
             made: made_sender,
@@ -157,6 +160,7 @@ struct ReconcilerState {
     failing: MediumErrorMonitor,
     rooms: PoolUsageMonitor,
     viewer: ViewBuilder,
+    admission: Admission,
     /// Target port groups of all daemons.
     ports: Ports,
     /// Routes forwarded commands to other daemons.
@@ -205,11 +209,15 @@ impl ReconcilerState {
                 () = self.rooms.changed() => self.rooms.update_units(&self.units, &self.service.block.health_checks),
                 Some(ended) = self.ending.join_next() => if let Err(error) = ended { warn!(%error, "an LU task failed") },
                 Some(ended) = self.enforcing.join_next() => if let Err(error) = ended { warn!(%error, "cannot enforce a map") },
+                Some(()) = self.admission.released() => self.map.iter().for_each(|map| self.publish_view(map)),
                 changed = maps.changed() => {
                     if changed.is_err() {
                         break;
                     }
                     let map = maps.borrow_and_update().clone();
+                    if let Some(before) = &self.map {
+                        self.admission.prepare(&before.diff(&map)).await;
+                    }
                     self.apply(map, &follow);
                 }
                 // Ignore a send error: the requester has stopped waiting.
@@ -253,7 +261,7 @@ impl ReconcilerState {
             self.viewer.refresh(&map, iqn, &self.units);
         }
         if !targets.is_empty() || changes_ports(&diff) {
-            self.service.publish(self.viewer.view(&map, &self.own));
+            self.publish_view(&map);
         }
         self.end_superseded_sessions(&map, &diff);
         self.enforce(&map, &diff, follow);
@@ -262,6 +270,10 @@ impl ReconcilerState {
         self.count();
         self.epoch.send_replace(epoch);
         follow.applied(epoch);
+    }
+
+    fn publish_view(&self, map: &LusMap) {
+        self.service.publish(self.admission.restrict(self.viewer.view(map, &self.own)));
     }
 
     /// If `map` ends access, defers its confirmation until the commands that began under the previous map are done.
@@ -444,7 +456,7 @@ impl ReconcilerState {
             self.viewer.refresh(&map, iqn, &self.units);
         }
         if !targets.is_empty() {
-            self.service.publish(self.viewer.view(&map, &self.own));
+            self.publish_view(&map);
         }
         self.check_initial_scan();
     }
