@@ -4,6 +4,7 @@ use crate::access::allow::{self, AllowArgs};
 use std::fmt::Write;
 
 use clap::Subcommand;
+use lus_map::change::staged::{Scope, Staged};
 use lus_map::increment::CHANGES_MAX;
 use lus_map::{Change, Host, Iqn, LusMap, Origin, Refusal, Subject, SubsystemIdentity, change};
 use serde_json::{Value, json};
@@ -192,12 +193,14 @@ async fn remove_hosts_in_batches(session: &Session, target: &Iqn) -> Result<()> 
             return Ok(());
         }
         let remove = |map: &LusMap, origin: &Origin| {
-            let each = hosts.iter().map(|host| {
-                |map: &LusMap, origin: &Origin| {
-                    change::host::remove(map, origin, target, &host.initiator, true)
-                }
-            });
-            change::together(map, origin, &format!("target rm {target}: hosts first"), "removed", each)
+            let mut staged = Staged::new(map, origin);
+            for Host { initiator, .. } in hosts.iter().copied() {
+                let remove = |map: &LusMap, origin: &Origin| {
+                    change::host::remove(map, origin, target, initiator, true)
+                };
+                staged.stage(Scope::Host(target, initiator), remove)?;
+            }
+            staged.finish(&format!("target rm {target}: hosts first"))
         };
         session.change(remove).await?;
     }
