@@ -32,10 +32,11 @@ pub const SLOT_MAX: u16 = 256;
 /// Number of controller IDs of each slot. IDs from FFF0h are reserved.
 const CONTROLLERS_PER_SLOT: u16 = 255;
 /// Length of the field SN of Identify Controller in bytes.
-const SERIAL_BYTES_MAX: usize = 20;
+pub const SERIAL_BYTES_MAX: usize = 20;
 /// Length of the field MN of Identify Controller in bytes.
-const MODEL_BYTES_MAX: usize = 40;
-const MODEL_DEFAULT: &str = "Ceph LUS";
+pub const MODEL_BYTES_MAX: usize = 40;
+/// The model of a subsystem that was created without one.
+pub const MODEL_DEFAULT: &str = "Ceph LUS";
 
 /// The controller IDs that the daemon in `slot` may use in each subsystem. The ranges of two slots are disjoint.
 pub fn controller_ids(slot: u16) -> RangeInclusive<u16> {

@@ -24,6 +24,8 @@ const UNITS: [(u32, &[&str]); 5] = [
 pub struct Interval(u32);
 
 impl Interval {
+    /// The seconds of each unit, with its spellings.
+    pub const UNITS: &[(u32, &[&str])] = &UNITS;
     /// The shortest interval. A snapshot and the removal of an old one take a few seconds.
     pub const MIN: Self = Self(10);
     /// The longest interval.
