@@ -74,9 +74,9 @@ pub use model::schedule::{KEEP_MAX, Schedule, ScheduleKey, SnapshotScope};
 pub use model::{
     ADDRESSES_MAX, Abort, Backend, BlockSize, DOWNS_MAX, DaemonInstance, FEATURES, FENCED_MAX,
     FLAPPING_DOWNS, FLAPPING_WINDOW, Fenced, GroupLun, Host, HostGroup, InstanceState, Leader, Lu,
-    LunMapping, MIGRATION_WRITER, Meta, Migration, PORTALS_MAX, PRODUCT_BYTES_MAX, PRODUCT_DEFAULT,
-    PhysicalBlockSize, Placement, PlacementReason, SERIAL_BYTES_MAX, Target, VENDOR_BYTES_MAX,
-    VENDOR_DEFAULT, WEIGHT_DEFAULT, WEIGHT_MAX, WRITER,
+    LunMapping, MIGRATION_WRITER, Meta, Migration, NETWORKS_MAX, PORTALS_MAX, PRODUCT_BYTES_MAX,
+    PRODUCT_DEFAULT, PhysicalBlockSize, Placement, PlacementReason, SERIAL_BYTES_MAX, Target,
+    VENDOR_BYTES_MAX, VENDOR_DEFAULT, WEIGHT_DEFAULT, WEIGHT_MAX, WRITER,
 };
 pub use record::{Handover, Holder, LuRecord, LuState, RecordError};
 pub use value::designators::{Designators, T10_ID_BYTES_MAX};

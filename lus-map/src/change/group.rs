@@ -387,7 +387,7 @@ pub fn map_lun(
 ///
 /// # Errors
 /// [`Refusal::NoSuchTarget`], [`Refusal::NoSuchGroup`], [`Refusal::NoSuchLu`]; [`Refusal::NotInGroup`] if the LU is not
-/// mapped to the group, or has a different LUN.
+/// mapped to the group; [`Refusal::MappingDiffers`] if a member has it through another mapping or under another LUN.
 pub fn unmap_lun(
     map: &LusMap,
     origin: &Origin,
@@ -399,8 +399,23 @@ pub fn unmap_lun(
     let id = map.lu_named(lu).ok_or_else(|| Refusal::NoSuchLu(lu.clone()))?.id;
     let has =
         group.luns.iter().find(|group_lun| group_lun.lu == id && lun.is_none_or(|lun| lun == group_lun.lun));
-    let no_such = || Refusal::NotInGroup { lu: lu.clone(), target: target.clone(), group: name.clone(), lun };
-    let has = has.ok_or_else(no_such)?;
+    let Some(has) = has else {
+        let is_member =
+            |host: &Iqn| map.host(target, host).is_some_and(|host| host.group.as_ref() == Some(name));
+        let other =
+            map.luns(target).find(|mapping| mapping.lu == id && mapping.host.as_ref().is_none_or(is_member));
+        let (lu, target) = (lu.clone(), target.clone());
+        return Err(match other {
+            Some(other) => Refusal::MappingDiffers {
+                lu,
+                target,
+                lun: other.lun,
+                host: other.host.clone(),
+                group: other.group.clone(),
+            },
+            None => Refusal::NotInGroup { lu, target, group: name.clone(), lun },
+        });
+    };
     let mut draft = Draft::new(map, origin);
     let luns = group.luns.iter().filter(|group_lun| group_lun.lu != id).copied().collect();
     draft.put(&HostGroup { luns, ..group.clone() });

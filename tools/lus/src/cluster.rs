@@ -11,4 +11,5 @@ pub(crate) mod pool_timeout;
 pub(crate) mod protection;
 pub(crate) mod session;
 pub(crate) mod state;
+pub(crate) mod stored_chap;
 mod unconfirmed;

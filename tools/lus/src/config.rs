@@ -2,6 +2,7 @@
 
 mod executor;
 pub(crate) mod import;
+mod login_reports;
 pub(crate) mod map;
 mod progress;
 pub(crate) mod spec;

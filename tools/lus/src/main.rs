@@ -154,6 +154,12 @@ async fn with_session(global: &Global, command: Option<&Command>) -> Result<Repl
     if let Some(Command::Api(args)) = command {
         return args.run(session).await;
     }
+    if global.require_ack
+        && let Err(failure) = impact::check_revocable(&session, command).await
+    {
+        session.close().await;
+        return Err(failure);
+    }
     let connected = ConnectedHosts::before(&session, command).await;
     let mut reply = execute(&session, command, global.format).await;
     // With `--if-exists`, an absent object counts as removed.

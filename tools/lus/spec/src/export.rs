@@ -11,6 +11,7 @@ use lus_map::{
 };
 use serde_json::{Value, json};
 
+use crate::is_placeholder;
 use crate::model::Layout;
 use crate::parse::VERSION;
 use crate::wwn_of;
@@ -59,7 +60,9 @@ pub fn export(map: &LusMap, secrets: Option<&Secrets>, images: &HashMap<LuId, Im
     );
     let mut with_secret: HashMap<&Iqn, Vec<&Iqn>> = HashMap::new();
     for (subject, _) in secrets.into_iter().flat_map(Secrets::iter) {
-        if let Subject::Host(target, host) = subject {
+        if let Subject::Host(target, host) = subject
+            && !is_placeholder(subject)
+        {
             with_secret.entry(target).or_default().push(host);
         }
     }
@@ -155,7 +158,7 @@ fn limits(limits: Limits) -> Value {
 }
 
 fn chap(secrets: Option<&Secrets>, subject: &Subject) -> Option<Value> {
-    let chap = secrets?.chap(subject)?;
+    let chap = secrets?.chap(subject).filter(|_| !is_placeholder(subject))?;
     let mutual = chap.target.as_ref();
     Some(json!({
         "name": chap.initiator.name(),

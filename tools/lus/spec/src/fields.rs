@@ -92,6 +92,11 @@ impl Fields {
         }
     }
 
+    /// Whether the value of `key` is `None`, which Python and Jinja print for a missing value.
+    pub(crate) fn is_template_none(&self, key: &str) -> bool {
+        matches!(self.node(key), Some(Node { value: Value::Text(text), .. }) if &**text == "None")
+    }
+
     /// Whether the value of `key` is the word `none`.
     pub(crate) fn is_none(&self, key: &str) -> bool {
         matches!(self.node(key), Some(Node { value: Value::Text(text), .. }) if text.eq_ignore_ascii_case("none"))

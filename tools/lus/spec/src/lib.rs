@@ -91,3 +91,8 @@ pub type Result<T> = std::result::Result<T, Error>;
 pub(crate) fn wwn_of(id: &LuId, given: Option<&Wwn>) -> String {
     given.map_or_else(|| lusd_scsi::Naa::from_id(*id.0.as_bytes()).to_string(), ToString::to_string)
 }
+
+/// Whether `subject` is the REST API's placeholder. `lus` manages its secret, which is therefore no part of a spec.
+pub(crate) fn is_placeholder(subject: &lus_map::Subject) -> bool {
+    matches!(subject, lus_map::Subject::Host(_, host) if host.as_str() == lus_map::PLACEHOLDER_IQN)
+}

@@ -164,6 +164,8 @@ pub struct Auth {
     pub subject: Subject,
     /// `None` for `chap: none`.
     pub chap: Option<Chap>,
+    /// Whether `chap` or `mutual_secret` is spelled `None`, as a template prints a variable that has no value.
+    pub is_doubtful: bool,
 }
 
 #[derive(Debug, Clone)]

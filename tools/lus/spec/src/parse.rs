@@ -52,6 +52,7 @@ pub fn parse(text: &str) -> Result<Spec> {
         spec.targets.extend(fields.list("targets", |node| target(node, &auth))?);
     }
     spec.auth = auth.into_inner();
+    spec.auth.retain(|auth| !crate::is_placeholder(&auth.subject));
     unique("this portal", spec.portals.iter().map(|it| (it.line, it.address.ip())))?;
     unique("this pool", spec.pools.iter().map(|it| (it.line, &it.name)))?;
     unique("this disk", spec.disks.iter().map(|it| (it.line, &it.name)))?;
@@ -341,7 +342,12 @@ fn mappings(parent: &Fields) -> Result<Vec<Mapping>> {
 fn chap(parent: &Fields, subject: Subject) -> Result<Option<Auth>> {
     let Some(node) = parent.node("chap") else { return Ok(None) };
     if parent.is_none("chap") {
-        return Ok(Some(Auth { line: node.line, subject, chap: None }));
+        return Ok(Some(Auth {
+            line: node.line,
+            subject,
+            chap: None,
+            is_doubtful: parent.is_template_none("chap"),
+        }));
     }
     let fields = Fields::of(node, &keys::CHAP)?;
     let missing =
@@ -352,7 +358,12 @@ fn chap(parent: &Fields, subject: Subject) -> Result<Option<Auth>> {
         mutual_name: fields.optional("mutual_name", name)?,
         mutual_secret: secret(&fields, "mutual_secret")?,
     };
-    Ok(Some(Auth { line: node.line, subject, chap: Some(chap) }))
+    Ok(Some(Auth {
+        line: node.line,
+        subject,
+        chap: Some(chap),
+        is_doubtful: fields.is_template_none("mutual_secret"),
+    }))
 }
 
 /// Reads `key` or `key_file`. The error does not quote the value, which may be a secret.

@@ -1,8 +1,10 @@
 //! `lus target allow` and `lus host allow`: restrict logins and discovery to source networks.
 
 use clap::Args;
+use lus_map::access::Rules;
 use lus_map::{Iqn, Network, change};
 
+use crate::access::restriction::edit_removed_host;
 use crate::cli::error::Result;
 use crate::cli::output::{Reply, first_few};
 use crate::cluster::session::Session;
@@ -38,6 +40,13 @@ pub(crate) struct AllowArgs {
 impl AllowArgs {
     /// Sets the rule of `host`, or of the target itself. Warns about hosts that then cannot log in from any address.
     pub(crate) async fn set(&self, session: &Session, target: &Iqn, host: Option<&Iqn>) -> Result<Reply> {
+        if let Some(host) = host {
+            let sources = change::allow::normalized(&self.networks)?;
+            let edit = |rules: &mut Rules| rules.sources.clone_from(&sources);
+            if let Some(reply) = edit_removed_host(session, target, host, edit).await? {
+                return Ok(reply);
+            }
+        }
         let changed = session
             .change(|map, origin| match host {
                 Some(host) => change::allow::host(map, origin, target, host, &self.networks),

@@ -189,6 +189,12 @@ impl HostAuth {
                 set(session, Subject::Host(target.clone(), initiator.clone()), name, secrets).await
             }
             Self::Rm { target, initiator } => {
+                if initiator.as_str() == lus_map::PLACEHOLDER_IQN
+                    && session.map().await?.host(target, initiator).is_some()
+                {
+                    let why = "this host is the REST API's placeholder, and its secret keeps older daemons from admitting it";
+                    return Err(Failure::invalid(why));
+                }
                 remove(session, Subject::Host(target.clone(), initiator.clone())).await
             }
             Self::Ls { target } => {
@@ -269,15 +275,11 @@ async fn set(session: &Session, subject: Subject, name: &str, args: &SecretArgs)
     })
 }
 
-/// Stores the CHAP credentials of `subject` (a host, a target or discovery).
+/// Stores the CHAP credentials of `subject` (a host, a target or discovery). With `keep_mutual`, the target's stored
+/// secret stays unless `chap` has a new one.
 ///
 /// # Errors
 /// The credentials are rejected, or the secrets cannot be read or written.
-pub(crate) async fn set_credentials(session: &Session, subject: &Subject, chap: Chap) -> Result<Reply> {
-    change_credentials(session, subject, chap, false).await
-}
-
-/// Like [`set_credentials`]. With `keep_mutual`, the target's stored secret stays unless `chap` has a new one.
 pub(crate) async fn change_credentials(
     session: &Session,
     subject: &Subject,
@@ -463,6 +465,12 @@ pub(crate) fn generate_dhchap_key() -> Result<Secret> {
 /// Generates the kind of secret that `subject` needs. Fails like [`generate_secret`].
 pub(crate) fn generate_for(subject: &Subject) -> Result<Secret> {
     if subject.is_nvme() { generate_dhchap_key() } else { generate_secret() }
+}
+
+/// Generates credentials that nobody knows yet. Fails like [`generate_secret`].
+pub(crate) fn random_chap(session: &Session, subject: &Subject) -> Result<Chap> {
+    let initiator = Credentials::new(default_names(subject).0, generate_for(subject)?)?;
+    Ok(Chap { initiator, target: None, changed: session.now() })
 }
 
 pub(super) fn random_bytes<const N: usize>() -> Result<[u8; N]> {

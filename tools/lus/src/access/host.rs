@@ -193,7 +193,11 @@ impl HostCommand {
                     .await?;
                 // On an open target, the change has named the requirement among the protections that it ends.
                 let drops_tls = had_tls && !changed.map.admits(target, initiator);
+                let is_admitted = changed.map.admits(target, initiator);
                 let mut reply = changed.into_reply();
+                if is_admitted {
+                    reply = reply.note("the target is open, so the host can still log in and use the disks that are mapped for all hosts");
+                }
                 if drops_tls {
                     reply = reply.note("its TLS requirement is removed too; after lus host add, the host connects in plain text");
                 }

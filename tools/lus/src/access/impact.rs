@@ -17,7 +17,7 @@ use crate::access::lun::LunCommand;
 use crate::access::target::TargetCommand;
 use crate::access::tls::HostTls;
 use crate::args::Command;
-use crate::cli::error::Result;
+use crate::cli::error::{Failure, Result};
 use crate::cli::output::{Reply, first_few, print_stderr};
 use crate::cluster::session::Session;
 use crate::config::map::MapCommand;
@@ -162,6 +162,22 @@ pub(crate) fn asserts_revocation(command: &Command) -> bool {
         Command::Apply(args) => !args.dry_run,
         _ => matches!(Scope::of(command), Some(Scope::Disk(_) | Scope::Access(..))),
     }
+}
+
+/// Refuses a command with `--require-ack` that cannot end the access that it names, before it changes anything.
+///
+/// # Errors
+/// EPERM for the removal of a host from an open target.
+pub(crate) async fn check_revocable(session: &Session, command: Option<&Command>) -> Result<()> {
+    let Some(Command::Host(HostCommand::Rm { target, initiator, .. })) = command else { return Ok(()) };
+    if session.map_if_any().await?.is_some_and(|map| map.target(target).is_some_and(|target| target.open)) {
+        let why = format!(
+            "target '{target}' is open, so it would still admit host '{initiator}'; set 'open: false' with lus apply first, \
+             or omit --require-ack"
+        );
+        return Err(Failure::new(lusd_ceph::Errno::EPERM, why));
+    }
+    Ok(())
 }
 
 /// The hosts that were connected before a command, and the map of that time.

@@ -1,7 +1,7 @@
 //! `lus restriction`: the restrictions that are remembered for removed targets, hosts, mappings and disks.
 
 use clap::{ArgGroup, Args, Subcommand};
-use lus_map::access::{Access, Entry, Removal, Rules};
+use lus_map::access::{Access, Entry, Remembered, Removal, Rules};
 use lus_map::{Iqn, LuName, LusMap};
 use serde_json::{Value, json};
 
@@ -15,8 +15,9 @@ Examples:
     lus restriction ls
     lus restriction rm --host iqn.1994-05.com.redhat:web1
 
-LUS remembers the restrictions of each target, host, mapping and disk that is removed. When it is added again, the REST API \
-gives them back, and lus apply and lus import need a confirmation to omit any but limits. See doc/security.md.";
+LUS remembers the restrictions of each target, host, mapping and disk that is removed. When it is added to the same \
+target again, the REST API gives them back, and lus apply and lus import lift none but limits without a confirmation. lus host allow and lus host portals \
+also change the remembered rules of a removed host. See doc/security.md.";
 
 const COLUMNS: [Column; 5] = [
     ("TARGET", Align::Left),
@@ -87,6 +88,51 @@ impl RestrictionCommand {
     }
 }
 
+/// Changes the remembered rules of `host`, if it has been removed from `target`. Cinder removes a compute node while that
+/// has no volume. Returns `None` if the host is not remembered or exists, so that the caller changes the map instead.
+///
+/// # Errors
+/// The map cannot be read, or the rules cannot be stored.
+pub(super) async fn edit_removed_host(
+    session: &Session,
+    target: &Iqn,
+    host: &Iqn,
+    edit: impl Fn(&mut Rules),
+) -> Result<Option<Reply>> {
+    let is_removed = async || -> Result<bool> {
+        Ok(session
+            .map_if_any()
+            .await?
+            .is_some_and(|map| map.target(target).is_some() && !map.admits(target, host)))
+    };
+    if !is_removed().await? {
+        return Ok(None);
+    }
+    let wanted = Entry::Host(target.clone(), host.clone());
+    let mut edited = None;
+    let edit_all = |remembered: &mut Remembered| {
+        edited = None;
+        remembered.retain(|entry, rules| {
+            if *entry == wanted {
+                edit(rules);
+                edited = Some(describe(rules));
+            }
+            true
+        });
+    };
+    session.store().edit_remembered(edit_all).await?;
+    // A host that has returned meanwhile may have got its previous rules.
+    let (Some(rules), true) = (edited, is_removed().await?) else { return Ok(None) };
+    Ok(Some(Reply::done(format!(
+        "{wanted} is removed at present; when the REST API adds it again, its restrictions are: {rules}"
+    ))))
+}
+
+fn describe(rules: &Rules) -> String {
+    let names = Vec::from_iter(rules.restrictions().map(|restriction| restriction.to_string()));
+    if names.is_empty() { "none".to_owned() } else { names.join(", ") }
+}
+
 fn list(map: Option<&LusMap>, mut entries: Vec<(&Entry, &Removal)>) -> Reply {
     // An interrupted command can leave an entry for something that exists.
     if let Some(map) = map {
@@ -101,11 +147,15 @@ fn list(map: Option<&LusMap>, mut entries: Vec<(&Entry, &Removal)>) -> Reply {
             entry.host().map(Iqn::as_str),
             entry.disk().map(|it| &*it.name),
         ];
-        let rules = Vec::from_iter(removal.rules.restrictions().map(|it| it.to_string())).join(", ");
-        let rules = if rules.is_empty() { "those of its host and target".to_owned() } else { rules };
+        let rules = describe(&removal.rules);
         names.iter().map(|it| it.unwrap_or("-").to_owned()).chain([removal.when.to_string(), rules]).collect()
     });
-    Reply::data(table(&COLUMNS, rows), Vec::from_iter(entries.iter().map(|(entry, it)| to_json(entry, it))))
+    let json = Vec::from_iter(entries.iter().map(|(entry, removal)| to_json(entry, removal)));
+    let reply = Reply::data(table(&COLUMNS, rows), json);
+    match entries.iter().any(|(_, removal)| removal.rules == Rules::default()) {
+        true => reply.note("hosts and mappings without restrictions are kept so that LUS can recognize their target under a new name"),
+        false => reply,
+    }
 }
 
 fn to_json(entry: &Entry, removal: &Removal) -> Value {

@@ -2,7 +2,7 @@
 //!
 //! ceph-iscsi first assigns a LUN to a disk in a target, then grants the disk to hosts. In the LUS map, a LUN is mapped
 //! either to all hosts or to one host. An LU that no host has yet is therefore mapped to a placeholder initiator (a
-//! dummy host), which reserves the LUN. A random CHAP secret prevents logins as that initiator.
+//! dummy host), which reserves the LUN. The daemons refuse logins under its name.
 //!
 //! ```text
 //! add_to_target ─► reserved ─► map_to_host ─► mapped ─► unmap_from_host ─► reserved ─► remove_from_target ─► free

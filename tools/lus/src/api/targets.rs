@@ -2,14 +2,14 @@
 
 use std::net::IpAddr;
 
-use lus_map::{Chap, Credentials, Iqn, LuName, Lun, Subject};
+use lus_map::{LuName, Lun, Subject};
 
 use super::gateway::{GATEWAY, ip_list};
 use super::info::iqn;
 use super::request::{Fields, Method};
 use super::response::ApiResponse;
 use super::{cinder, mappings};
-use crate::access::auth::{generate_secret, purge_credentials, set_credentials};
+use crate::access::auth::purge_credentials;
 use crate::access::lun::quarantine_logins;
 use crate::access::target::{TargetCommand, no_such_target};
 use crate::cli::error::{Failure, Result};
@@ -84,28 +84,10 @@ pub(super) async fn lun(
         return Ok(changed.into_reply().into());
     }
     let lun: Option<Lun> = fields.optional("lun_id")?;
-    let map = session.load_or_create_map().await?;
-    if map.target(&target).is_some_and(|target| !target.open) {
-        lock_placeholder(session, &target).await?;
-    }
     let logins = quarantine_logins(session, &target).await?;
     let reuses = fields.flag(cinder::REUSE_LUNS)? == Some(true);
     let add_to_target = if reuses { cinder::add_to_target } else { mappings::add_to_target };
     let changed =
         session.change(|map, origin| add_to_target(map, origin, &target, &disk, lun, &logins)).await?;
     Ok(changed.into_reply().into())
-}
-
-/// Gives the placeholder initiator (the dummy host for reserved LUNs) a random CHAP secret, so that no real host can
-/// log in under its name. Must run before the placeholder is added to the target. The secret is kept until the target
-/// is removed.
-async fn lock_placeholder(session: &Session, target: &Iqn) -> Result<()> {
-    let subject = Subject::Host(target.clone(), mappings::placeholder());
-    if session.secrets().await?.is_some_and(|secrets| secrets.chap(&subject).is_some()) {
-        return Ok(());
-    }
-    let initiator = Credentials::new(mappings::placeholder().as_str(), generate_secret()?)?;
-    set_credentials(session, &subject, Chap { initiator, target: None, changed: session.now() })
-        .await
-        .map(drop)
 }

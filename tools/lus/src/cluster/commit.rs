@@ -12,12 +12,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lus_map::access::{Access, Ended, REMEMBERED_MAX, Remembered, Restriction, ended, reinstate};
-use lus_map::{Change, Chap, Credentials, Increment, Key, LusMap, Origin, Refusal, Secrets};
+use lus_map::upgrade::is_older;
+use lus_map::{
+    Change, Chap, Increment, Key, LusMap, Origin, PLACEHOLDER_IQN, Refusal, Secrets, SecretsChangeError,
+    Subject,
+};
 use lus_map_store::{Commit, StoreError, Updated};
 use lusd_ceph::Errno;
 
 use super::protection;
 use super::session::Session;
+use super::stored_chap::uses_stored_chap;
 use crate::access::auth;
 use crate::cli::error::{Failure, Result};
 use crate::cli::output::{count, first_few, print_stderr};
@@ -26,6 +31,8 @@ use crate::cli::output::{count, first_few, print_stderr};
 const ATTEMPTS: u32 = 64;
 /// The backoff grows by this much with each attempt.
 const BACKOFF_STEP: Duration = Duration::from_millis(2);
+/// From this version on, a daemon reads the secrets before it admits a new host.
+const READS_SECRETS_FIRST: &str = "0.9";
 
 /// How a session treats a change that ends a restriction.
 #[derive(Clone, Copy)]
@@ -90,6 +97,13 @@ impl Attempt<'_> {
             ends = self.reinstate(&old, secrets.as_ref(), &remembered, &ends, check).await?;
             after = self.after()?;
         }
+        // This also covers a request that is repeated after it has stored a secret.
+        if matches!(on_end, OnEnd::Reinstate(_))
+            && secrets.as_ref().is_some_and(|stored| uses_stored_chap(stored, self.before, &after))
+        {
+            self.await_old_daemons().await?;
+        }
+        self.lock_placeholders().await?;
         self.notes.extend(protection::warning(&ends, self.before, &after));
         let new = Access::new(&after, secrets.as_ref());
         if let Some(stored) = stored {
@@ -149,6 +163,38 @@ impl Attempt<'_> {
         Ok((secrets.ok().flatten(), remembered.ok()))
     }
 
+    /// Waits until the daemons have the secrets, if any of them would not read those before it admits a new host.
+    async fn await_old_daemons(&self) -> Result<()> {
+        if self
+            .before
+            .daemons()
+            .any(|daemon| daemon.state.is_up() && is_older(&daemon.version, READS_SECRETS_FIRST))
+        {
+            self.session.await_secrets_on_daemons().await?;
+        }
+        Ok(())
+    }
+
+    /// Gives each new placeholder a random secret. A daemon of version 0.8 or older would admit its name otherwise, and
+    /// such a daemon can return by a downgrade.
+    async fn lock_placeholders(&self) -> Result<()> {
+        let mut keys = Vec::new();
+        for change in self.increment.changes.iter().filter(|change| change.old.is_none()) {
+            if let Key::Host(host) = &change.key
+                && host.initiator.as_str() == PLACEHOLDER_IQN
+            {
+                let subject = Subject::Host(host.target.clone(), host.initiator.clone());
+                let chap = auth::random_chap(self.session, &subject)?;
+                keys.push((subject, Some(chap)));
+            }
+        }
+        if !keys.is_empty() {
+            self.session.change_secrets(|stored| with_unset(stored, &keys)).await?;
+            self.await_old_daemons().await?;
+        }
+        Ok(())
+    }
+
     /// Adds the restrictions among `ends` that can return to the increment, and sets random keys where some are needed.
     /// Returns the others, which have passed `check`.
     async fn reinstate(
@@ -165,23 +211,30 @@ impl Attempt<'_> {
         }
         let mut keys = Vec::new();
         for subject in kept.keys {
-            let initiator = Credentials::new(auth::default_names(&subject).0, auth::generate_for(&subject)?)?;
-            keys.push((subject, Some(Chap { initiator, target: None, changed: self.session.now() })));
+            let chap = auth::random_chap(self.session, &subject)?;
+            keys.push((subject, Some(chap)));
         }
-        let with_keys = |stored: &Secrets| {
-            let unset = Vec::from_iter(keys.iter().filter(|(it, _)| stored.chap(it).is_none()).cloned());
-            (!unset.is_empty()).then(|| stored.with_changes(&unset)).transpose()
-        };
+        let with_keys = |stored: &Secrets| with_unset(stored, &keys);
         let next = with_keys(secrets.unwrap_or(&Secrets::new(Default::default())))?;
         let left = ended(old, &Access::new(&self.after()?, next.as_ref().or(secrets)), remembered);
         check(&left)?;
         self.notes.extend(protection::kept(ends.iter().filter(|it| !left.contains(it))));
         if next.is_some() {
             self.session.change_secrets(with_keys).await?;
+            self.await_old_daemons().await?;
             self.notes.push("the secret is random until you set or remove it".to_owned());
         }
         Ok(left)
     }
+}
+
+/// Adds those of `keys` whose subjects have none. Returns `None` if all have one.
+fn with_unset(
+    stored: &Secrets,
+    keys: &[(Subject, Option<Chap>)],
+) -> std::result::Result<Option<Secrets>, SecretsChangeError> {
+    let unset = Vec::from_iter(keys.iter().filter(|(subject, _)| stored.chap(subject).is_none()).cloned());
+    (!unset.is_empty()).then(|| stored.with_changes(&unset)).transpose()
 }
 
 /// Says that `evicted` entries with restrictions were forgotten.

@@ -24,7 +24,7 @@ use crate::cluster::commit::{OnEnd, commit};
 use crate::cluster::unconfirmed::Unconfirmed;
 
 /// Interval between "still waiting" messages while the cluster does not respond.
-const WAIT_NOTICE: Duration = Duration::from_secs(10);
+pub(crate) const WAIT_NOTICE: Duration = Duration::from_secs(10);
 
 /// Timeout for best-effort monitor and manager commands, whose result the caller can do without.
 const MANAGER_TIMEOUT: Duration = Duration::from_secs(3);

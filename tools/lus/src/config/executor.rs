@@ -4,19 +4,17 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
-use std::time::{Duration, Instant};
 
 use lus_map::access::{Ended, with_limits};
 use lus_map::secrets::TlsChange;
-use lus_map::{Chap, HostKey, Iqn, Logins, LuName, LusMap, Secrets, Subject};
+use lus_map::{Chap, HostKey, Iqn, LuName, Subject};
 use lus_spec::{Action, Batch, Op};
-use lusd_ceph::Errno;
 
+use super::login_reports::change_when_reported;
 use super::progress::Progress;
-use crate::access::auth::{self, ACK_TIMEOUT};
-use crate::access::lun;
-use crate::cli::error::{Failure, Result};
-use crate::cli::output::{count, first_few};
+use crate::access::auth;
+use crate::cli::error::Result;
+use crate::cli::output::first_few;
 use crate::cluster::session::Session;
 
 /// The command that asks for the changes, with its file.
@@ -31,7 +29,7 @@ pub(super) enum Source<'a> {
 pub(super) struct Executor<'a> {
     pub(super) source: Source<'a>,
     pub(super) chap: &'a [(Subject, Option<Chap>)],
-    /// The result of [`uses_stored_chap`].
+    /// The result of [`uses_stored_chap`](crate::cluster::stored_chap::uses_stored_chap).
     pub(super) uses_stored_chap: bool,
     pub(super) tls_keys: &'a [(HostKey, TlsChange)],
     /// The subjects whose secrets the caller removes afterwards. Their events are recorded with the others.
@@ -66,7 +64,7 @@ impl Executor<'_> {
         // An interrupted command would not see these changes again.
         auth::record_events(session, subjects.into_iter().chain(self.removed_later), verb).await;
         if self.uses_stored_chap || !self.chap.is_empty() {
-            await_daemons(session).await?;
+            session.await_secrets_on_daemons().await?;
         }
         let mut progress = Progress::new("changing the map", batches.iter().map(|it| it.steps.len()).sum());
         for mut batch in batches {
@@ -76,9 +74,9 @@ impl Executor<'_> {
                 done.to_detach.push(name.clone());
                 false
             });
-            let logins = logins_for(session, &batch, self.source).await?;
-            let changed = session.change(|map, origin| {
-                with_limits(map, batch.change(map, origin, &logins, &why)?, self.limits)
+            let targets = targets_with_new_luns(&batch);
+            let changed = change_when_reported(session, &targets, |map, origin, logins| {
+                with_limits(map, batch.change(map, origin, logins, &why)?, self.limits)
             });
             done.modified |= changed.await?.modified;
             if shows_progress {
@@ -87,41 +85,6 @@ impl Executor<'_> {
         }
         Ok(done)
     }
-}
-
-/// Whether the map admits the logins that the subject's secret protects.
-pub(super) fn is_in_use(map: &LusMap, subject: &Subject) -> bool {
-    match subject {
-        Subject::Discovery => true,
-        Subject::Target(target) => map.target(target).is_some(),
-        Subject::Host(target, host) => map.admits(target, host),
-    }
-}
-
-/// Whether a new target or host relies on a secret that is already stored. An interrupted command may have stored it,
-/// without the daemons' acknowledgement.
-pub(super) fn uses_stored_chap(stored: &Secrets, before: &LusMap, after: &LusMap) -> bool {
-    stored.iter().any(|(subject, _)| match subject {
-        Subject::Target(target)
-            if let (Some(old), Some(new)) = (before.target(target), after.target(target)) =>
-        {
-            new.open && !old.open || after.hosts(target).any(|host| !before.admits(target, &host.initiator))
-        }
-        _ => is_in_use(after, subject) && !is_in_use(before, subject),
-    })
-}
-
-/// Waits for the daemons that watch the secrets, because a daemon without them would admit a new host without CHAP.
-async fn await_daemons(session: &Session) -> Result<()> {
-    let start = Instant::now();
-    while let missing @ 1.. = session.notify_secrets().await? {
-        if start.elapsed() >= ACK_TIMEOUT {
-            let why = format!("{} did not acknowledge the new CHAP secrets", count(missing, "daemon"));
-            return Err(Failure::new(Errno::EAGAIN, why));
-        }
-        tokio::time::sleep(Duration::from_millis(250)).await;
-    }
-    Ok(())
 }
 
 /// Stores changes of TLS keys. A daemon that lacks a key refuses its host, so this does not wait for the daemons.
@@ -143,19 +106,11 @@ fn access_changes(batch: &Batch) -> String {
     }
 }
 
-/// Reads the logins that decide whether the batch may reuse a LUN number, as `lus lun map` does.
-async fn logins_for(session: &Session, batch: &Batch, source: Source<'_>) -> Result<Logins> {
+/// The targets whose logins decide whether the batch may reuse a LUN number.
+fn targets_with_new_luns(batch: &Batch) -> Vec<Iqn> {
     let targets = batch.steps.iter().filter_map(|step| match &step.op {
         Op::Map { target, .. } | Op::Join(target, ..) => Some(target.clone()),
         _ => None,
     });
-    let targets: Vec<Iqn> = targets.collect::<BTreeSet<_>>().into_iter().collect();
-    // An import was checked against the reports that had arrived, and needs no later ones.
-    if matches!(source, Source::Apply(_)) {
-        let map = session.load_or_create_map().await?;
-        for target in targets.iter().filter(|target| map.quarantined_luns(target).next().is_some()) {
-            lun::quarantine_logins(session, target).await?;
-        }
-    }
-    session.logins(&targets).await
+    targets.collect::<BTreeSet<_>>().into_iter().collect()
 }

@@ -86,7 +86,9 @@ impl ApplyArgs {
             Cause::Invalid(message) => Failure::invalid(message),
             Cause::Refused(refusal) => {
                 let hint = match *refusal {
-                    Refusal::LunQuarantined { .. } => "; apply never reuses a reserved LUN",
+                    Refusal::LunQuarantined { .. } => {
+                        "; apply never reuses a reserved LUN, so use another, or log the hosts out"
+                    }
                     Refusal::AlreadyMapped { .. }
                     | Refusal::LunTaken { .. }
                     | Refusal::OtherGroup { .. }
@@ -99,7 +101,10 @@ impl ApplyArgs {
                     _ => "",
                 };
                 let failure = Failure::from(*refusal);
-                Failure::new(failure.errno, failure.message + hint)
+                Failure::new(
+                    failure.errno,
+                    super::login_reports::without_advice(&failure.message).to_owned() + hint,
+                )
             }
         };
         self.at(error.line, failure)

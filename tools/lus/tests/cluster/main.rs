@@ -1,5 +1,6 @@
 //! Tests of the `lus` program against a real cluster: `eval "$(tools/vstart env)"` first.
 
+mod access;
 mod backup;
 mod clones;
 mod commands;

@@ -263,3 +263,34 @@ fn restore_keeps_the_order_of_removals() {
     let refused = apply(&f, &site(json!([target(RENAMED, json!("null:a"))])), "");
     assert!(refused.failure(1).contains("read-only mapping"));
 }
+
+#[test]
+fn rules_of_a_removed_host_can_be_changed() {
+    let (f, host) = (Fixture::new(), format!("{TARGET} {HOST}"));
+    run(&f, &format!("target create {TARGET}"));
+    f.lus(&format!("host allow {host} 10.0.0.1")).failure(2);
+    run(&f, &format!("host add {host}; host allow {host} 10.0.0.1; host rm {host}"));
+    assert!(
+        run(&f, &format!("host allow {host} 10.0.0.2; host portals {host} 10.1.0.0/16"))
+            .contains("is removed at present")
+    );
+    let entry = &f.lus("restriction ls -f json").json()[0];
+    assert_eq!([&entry["allow"], &entry["portals"]], [&json!(["10.0.0.2"]), &json!(["10.1.0.0/16"])]);
+}
+
+#[test]
+fn script_that_sets_the_secrets_after_its_apply_can_be_repeated() {
+    let (f, spec) = (Fixture::new(), json!({"targets": [{"name": TARGET, "hosts": [HOST]}]}));
+    run(&f, &format!("target create {TARGET}"));
+    let secrets = || f.lus(&format!("host auth ls {TARGET} -f json")).json().as_array().unwrap().len();
+    for (options, is_locked) in [("", false), ("", true), ("--confirm wider-access", false)] {
+        run(&f, &format!("target rm {TARGET} --if-exists --yes-i-really-mean-it"));
+        let applied = apply(&f, &spec, options);
+        assert_eq!(
+            (applied.data().contains("random"), secrets()),
+            (is_locked, usize::from(is_locked)),
+            "{applied:?}"
+        );
+        run(&f, &format!("host auth set {TARGET} {HOST}"));
+    }
+}

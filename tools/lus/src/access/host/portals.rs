@@ -1,9 +1,12 @@
 //! `lus host portals` and `lus host group portals`: restrict the portals that hosts may log in to.
 
+use std::collections::BTreeSet;
+
 use clap::Args;
 use lus_map::change::portals::{RestrictionScope, bind};
 use lus_map::{Iqn, Network};
 
+use crate::access::restriction::edit_removed_host;
 use crate::cli::error::Result;
 use crate::cli::output::Reply;
 use crate::cluster::session::Session;
@@ -40,6 +43,14 @@ pub(crate) struct PortalArgs {
 impl PortalArgs {
     /// Applies the portal restriction to a host or host group.
     pub(super) async fn set(&self, session: &Session, target: &Iqn, who: &RestrictionScope) -> Result<Reply> {
+        let portals = Vec::from_iter(BTreeSet::from_iter(self.networks.iter().copied()));
+        if let RestrictionScope::Host(host) = who
+            && portals.len() <= lus_map::NETWORKS_MAX
+            && let Some(reply) =
+                edit_removed_host(session, target, host, |rules| rules.portals.clone_from(&portals)).await?
+        {
+            return Ok(reply);
+        }
         let bind = |map: &_, origin: &_| bind(map, origin, target, who, &self.networks);
         let changed = session.change(bind).await?;
         Ok(changed.into_reply())

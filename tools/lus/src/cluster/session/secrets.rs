@@ -1,12 +1,16 @@
 //! Reads and changes the stored secrets, and tells the daemons about a change.
 
+use std::time::{Duration, Instant};
+
 use lus_map::secrets::{CHALLENGE_KEY_BYTES, SECRETS_NAMESPACE};
 use lus_map::{Secrets, SecretsChangeError};
 use lus_map_store::{NotifyReply, SecretStore, SecretsError, StoreError};
 use lusd_ceph::Errno;
 
 use super::{Session, waiting};
+use crate::access::auth::ACK_TIMEOUT;
 use crate::cli::error::{Failure, Result};
+use crate::cli::output::count;
 
 impl Session {
     /// Reads the CHAP secrets. Returns `None` if none have been stored yet.
@@ -49,11 +53,28 @@ impl Session {
         Ok(unacknowledged(&reply))
     }
 
+    /// Waits for the daemons that watch the secrets. One of version 0.8 or older would admit a new host without CHAP
+    /// until it has them.
+    ///
+    /// # Errors
+    /// EAGAIN after [`ACK_TIMEOUT`].
+    pub(crate) async fn await_secrets_on_daemons(&self) -> Result<()> {
+        let start = Instant::now();
+        while let missing @ 1.. = self.notify_secrets().await? {
+            if start.elapsed() >= ACK_TIMEOUT {
+                let why = format!("{} did not acknowledge the new CHAP secrets", count(missing, "daemon"));
+                return Err(Failure::new(Errno::EAGAIN, why));
+            }
+            tokio::time::sleep(Duration::from_millis(250)).await;
+        }
+        Ok(())
+    }
+
     /// Asks the daemons to read the stored secrets. Returns the number of watchers that did not acknowledge in time.
     ///
     /// # Errors
     /// The notify cannot be sent.
-    pub(crate) async fn notify_secrets(&self) -> Result<usize> {
+    async fn notify_secrets(&self) -> Result<usize> {
         let reply = waiting("the daemons", self.secret_store().await?.try_notify()).await;
         let reply = reply.map_err(|error| self.secrets_failure(error.into()))?;
         // A daemon may have caught up with a change by this command.

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeSet, HashMap};
 
-use lus_map::access::{Access, ended, is_returning_limit};
+use lus_map::access::{Access, ended, is_returning_limit, returning_key};
 use lus_map::operation::Operation;
 use lus_map::{Iqn, LuName, LusMap};
 use lus_spec::model::{Disk, Spec};
@@ -22,11 +22,15 @@ use crate::cli::error::{Failure, Result};
 use crate::cli::output::{Reply, count};
 use crate::cli::text;
 use crate::cluster::session::Session;
+use crate::cluster::stored_chap::uses_stored_chap;
 use crate::cluster::{commit, protection};
-use crate::config::executor::{Executor, Source, uses_stored_chap};
+use crate::config::executor::{Executor, Source};
+use crate::config::login_reports::await_responsive_daemons;
 use crate::config::progress::Progress;
 use crate::lu::create::declared::{self, Images};
 use crate::lu::create::layout;
+
+const LOCK_NOTE: &str = "those secrets are random, so their hosts cannot log in until you run 'auth set' or 'auth rm' of lus host or lus target";
 
 /// The state of the images, compared with the spec.
 #[derive(Default)]
@@ -65,6 +69,10 @@ impl ApplyArgs {
         };
         let (plan, mut batches, after) = check(&found.new)?;
         self.check_steps(session, &map, &disks, &plan).await?;
+        // The check has assumed that every daemon reports its logins. One that does not would stop the real run halfway.
+        let needs_reports = !self.dry_run
+            && (plan.reuses_luns || map.all_quarantined_luns().next().is_some())
+            && lus_spec::check_as_reported(&plan, &map, &session.store().origin(), &logins).is_err();
         let mut risks = Risks::new(self);
         risks.add_plan(session, &spec, &plan, (&map, &after), &logins).await?;
         for (disk, doubt) in doubtful_names(&map, &disks, &plan, &found, &mut images).await? {
@@ -75,7 +83,7 @@ impl ApplyArgs {
                 format!("{} is a new, empty image; {doubt}", disk.name),
             );
         }
-        let secrets = SecretChanges::plan(session, self, &spec, &after, &mut risks).await?;
+        let mut secrets = SecretChanges::plan(session, self, &spec, &after, &mut risks).await?;
         let keys = KeyChanges::plan(session, self, &spec, &map, &after, &mut risks).await?;
         let stored = session.secrets_if_permitted().await?;
         let remembered =
@@ -88,7 +96,17 @@ impl ApplyArgs {
             .partition(|it| !self.prune && is_returning_limit(&old, &new, it) && !asked.includes(it));
         let (asked, unasked): (Vec<_>, Vec<_>) =
             ends.into_iter().partition(|it| !it.widens() || asked.includes(it));
-        risks.add_widenings(&unasked);
+        // A script may set the secrets afterwards. Random ones keep the returning hosts out until then.
+        let locks = unasked.iter().map(|end| returning_key(&old, end)).collect::<Option<BTreeSet<_>>>();
+        let locks = locks
+            .filter(|locks| !self.confirmation.accepts(Risk::WiderAccess) && !secrets.removes_any(locks));
+        let locked = match locks {
+            Some(locks) => secrets.lock(session, locks).map(|()| &unasked[..])?,
+            None => {
+                risks.add_widenings(&unasked);
+                &[]
+            }
+        };
         let risks = risks.confirm()?;
         let differences = plan.steps().filter_map(|step| step.difference.as_ref());
         let differences: Vec<Difference> = differences
@@ -100,10 +118,14 @@ impl ApplyArgs {
         let mut notes: Vec<String> =
             found.notes.drain(..).chain(plan.notes).chain(risks.messages()).collect();
         notes.extend(protection::warning(&asked, &map, &after));
-        notes.extend(protection::kept(&limits));
+        notes.extend(protection::kept(limits.iter().chain(locked)));
+        notes.extend((!locked.is_empty()).then(|| LOCK_NOTE.to_owned()));
         if self.dry_run {
             notes.extend(impact::preview(session, &map, &after).await);
         } else if !differences.is_empty() {
+            if needs_reports {
+                await_responsive_daemons(session).await?;
+            }
             let work = async {
                 session.load_or_create_map().await?;
                 if self.create_images(&mut found, &mut images).await? {

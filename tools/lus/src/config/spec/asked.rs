@@ -18,7 +18,12 @@ pub(super) struct Asked<'a> {
 impl<'a> Asked<'a> {
     pub(super) fn new(spec: &'a Spec, before: &'a LusMap, after: &'a LusMap) -> Self {
         let hosts = spec.targets.iter().flat_map(|of| of.hosts.iter().map(|it| ((&of.name, &it.name), it)));
-        let without_key = spec.auth.iter().filter(|it| it.chap.is_none()).map(|it| &it.subject).collect();
+        let without_key = spec
+            .auth
+            .iter()
+            .filter(|auth| auth.chap.is_none() && !auth.is_doubtful)
+            .map(|it| &it.subject)
+            .collect();
         Self { spec, before, after, hosts: hosts.collect(), without_key }
     }
 

@@ -1,6 +1,6 @@
 //! The CHAP secrets of `lus apply`.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::path::Path;
 
 use lus_map::{Chap, Credentials, LusMap, Secret, Secrets, SecretsChangeError, Subject};
@@ -16,7 +16,7 @@ use crate::cli::error::{Failure, Result};
 use crate::cli::output::count;
 use crate::cli::text;
 use crate::cluster::session::Session;
-use crate::config::executor::is_in_use;
+use crate::cluster::stored_chap::is_in_use;
 
 /// The changes to the stored secrets.
 #[derive(Default)]
@@ -41,8 +41,14 @@ impl SecretChanges {
         }
         let stored = session.secrets().await?.unwrap_or_else(|| Secrets::new(Default::default()));
         let mut lines = Vec::new();
-        for Auth { line, subject, chap } in &spec.auth {
+        for Auth { line, subject, chap, is_doubtful } in &spec.auth {
             let before = stored.chap(subject);
+            if *is_doubtful && before.is_some_and(|stored| chap.is_none() || stored.target.is_some()) {
+                let why = format!(
+                    "'None' removes a secret of {subject}, but may be a template's missing value; if you mean it, write 'none'"
+                );
+                risks.add(Risk::WiderAccess, *line, Errno::EPERM, why);
+            }
             let Some(chap) = chap else {
                 before.inspect(|_| changes.remove(subject));
                 continue;
@@ -90,11 +96,26 @@ impl SecretChanges {
         Ok(changes)
     }
 
+    /// Gives `subjects` random secrets, so that they cannot log in until they get real ones.
+    pub(super) fn lock(&mut self, session: &Session, subjects: BTreeSet<Subject>) -> Result<()> {
+        for subject in subjects {
+            let chap = auth::random_chap(session, &subject)?;
+            self.differences.push(Action::Add.on("chap", &subject, "random, until you set or remove it"));
+            self.set.push((subject, Some(chap)));
+        }
+        Ok(())
+    }
+
     /// Returns `stored` with all changes.
     pub(super) fn applied_to(&self, stored: Option<&Secrets>) -> Result<Secrets> {
         let stored = stored.cloned().unwrap_or_else(|| Secrets::new(Default::default()));
         let changes = [&self.set[..], &self.removed[..]].concat();
         Ok(if changes.is_empty() { stored } else { stored.with_changes(&changes)? })
+    }
+
+    /// Whether the secret of any of `subjects` is removed.
+    pub(super) fn removes_any(&self, subjects: &BTreeSet<Subject>) -> bool {
+        self.removed.iter().any(|(subject, _)| subjects.contains(subject))
     }
 
     /// The subjects whose secrets are removed.
