@@ -11,8 +11,8 @@ use crate::map::LusMap;
 use crate::map::key::Key;
 use crate::map::placement::EligibleDaemons;
 use crate::model::crash::{
-    Activity, BLAMED_MAX, CRASH_LIFETIME, CRASHES_MAX, Crash, CrashState, EVIDENCE_MAX, Evidence,
-    FAST_ROUNDS, SEARCH_LIFETIME, SUSPECTS_MAX, SUSPENDED_MAX, SUSPENSION_MAX,
+    Activity, BLAMED_MAX, CANDIDATES_MAX, CRASH_LIFETIME, CRASHES_MAX, Crash, CrashState, EVIDENCE_MAX,
+    Evidence, FAST_ROUNDS, SEARCH_LIFETIME, SUSPENDED_MAX, SUSPENSION_MAX,
 };
 use crate::model::flag::Flag;
 use crate::model::{BASE_WRITER, PlacementReason};
@@ -100,7 +100,7 @@ fn narrow(state: &mut CrashState, evidence: &Evidence) -> Option<LuId> {
     let batch: BTreeSet<LuId> =
         evidence.batch.iter().copied().map(lu_id).filter(|lu| active.contains(lu)).collect();
     let failed = batch.first().copied().filter(|_| evidence.is_trial && state.may_search());
-    let known = if batch.is_empty() { active & &state.suspects } else { batch };
+    let known = if batch.is_empty() { active & &state.candidates } else { batch };
     for (lu, blame) in &mut state.blamed {
         let has_passed = open.contains(lu) && !evidence.batch.contains(&lu.0.as_u128());
         if has_passed && !blame.is_suspended && blame.is_searched() {
@@ -115,10 +115,10 @@ fn narrow(state: &mut CrashState, evidence: &Evidence) -> Option<LuId> {
     if known.is_empty() || !state.deferred.is_disjoint(&waiting) {
         state.deferred.extend(&waiting);
     }
-    state.deferred = state.deferred.difference(&open).copied().take(SUSPECTS_MAX).collect();
-    let elsewhere = state.suspects.iter().filter(|lu| !open.contains(lu) && !waiting.contains(lu));
+    state.deferred = state.deferred.difference(&open).copied().take(CANDIDATES_MAX).collect();
+    let elsewhere = state.candidates.iter().filter(|lu| !open.contains(lu) && !waiting.contains(lu));
     let here = if known.is_empty() { active } else { &known };
-    state.suspects = here.iter().chain(elsewhere).copied().take(SUSPECTS_MAX).collect();
+    state.candidates = here.iter().chain(elsewhere).copied().take(CANDIDATES_MAX).collect();
     state.rounds = state.rounds.saturating_add(1);
     failed
 }
@@ -154,9 +154,9 @@ fn blame(draft: &mut Draft<'_>, state: &mut CrashState, lu: &LuId, crash: Crash,
         crash.is_explained |= blame.crashes.contains(crash) || crash.is_searched && blame.is_searched();
     }
     if blame.is_searched() {
-        // A search for a second cause starts with the remaining suspects.
+        // A search for a second cause starts with the remaining candidates.
         state.rounds = state.rounds.min(2);
-        state.suspects.remove(lu);
+        state.candidates.remove(lu);
     }
     true
 }
@@ -210,7 +210,7 @@ fn current(map: &LusMap, now: Timestamp, daemon: &DaemonId, ages: &Ages) -> Cras
     let mut state = map.crash_state().cloned().unwrap_or_default();
     state.crashes.retain(|crash| age_of(crash) < CRASH_LIFETIME);
     if state.searched().next().is_none_or(|last| age_of(last) >= SEARCH_LIFETIME) {
-        (state.rounds, state.suspects, state.deferred) = Default::default();
+        (state.rounds, state.candidates, state.deferred) = Default::default();
     }
     state.blamed.retain(|lu, blame| {
         let age = ages.of(blame.changed, blame.was_changed_by(daemon), now);

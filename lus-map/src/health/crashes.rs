@@ -12,7 +12,7 @@ use crate::value::time::Timestamp;
 
 /// How long after the last crash the warning stays.
 const WARNING_TIME: Duration = Duration::from_secs(1800);
-/// Maximum number of crash reports, and of suspects, in one line.
+/// Maximum number of crash reports, and of candidates, in one line.
 const NAMED_MAX: usize = 3;
 
 pub(super) fn suspended(map: &LusMap) -> Option<HealthCheck> {
@@ -72,8 +72,12 @@ pub(super) fn repeated(map: &LusMap, now: Timestamp) -> Option<HealthCheck> {
         }
     }
     if !is_local && is_repeated(&open) {
-        let text =
-            format!("{} crashes have no known cause: {}{}", open.len(), reports(&open), suspects(map, state));
+        let text = format!(
+            "{} crashes have no known cause: {}{}",
+            open.len(),
+            reports(&open),
+            candidates(map, state)
+        );
         detail.push(Detail::new(Subject::Cluster, text));
     }
     HealthCheck::from_details(Code::DaemonCrashes, detail)
@@ -92,12 +96,12 @@ fn reports(crashes: &[&Crash]) -> String {
     named.collect::<Vec<_>>().join(", ")
 }
 
-fn suspects(map: &LusMap, state: &CrashState) -> String {
-    let mut lus = state.suspects.iter().filter_map(|lu| map.lu(lu));
+fn candidates(map: &LusMap, state: &CrashState) -> String {
+    let mut lus = state.candidates.iter().filter_map(|lu| map.lu(lu));
     let names: Vec<String> = lus.by_ref().take(NAMED_MAX).map(|lu| lu.name().to_string()).collect();
     match lus.count() {
         _ if names.is_empty() => String::new(),
-        0 => format!("; suspected: {}", names.join(", ")),
-        more => format!("; suspected: {} and {more} more", names.join(", ")),
+        0 => format!("; candidates: {}", names.join(", ")),
+        more => format!("; candidates: {} and {more} more", names.join(", ")),
     }
 }

@@ -14,7 +14,7 @@ use crate::value::id::{DaemonId, LuId};
 use crate::value::time::Timestamp;
 use crate::value::version::is_older;
 
-/// The number of batches into which a daemon divides its suspects.
+/// The number of batches into which a daemon divides its candidates.
 const BATCHES: u32 = 4;
 /// The time between batches. The last one opens before commands stop waiting for an owner, after 15 s.
 const BATCH_INTERVAL: Duration = Duration::from_millis(2500);
@@ -67,7 +67,7 @@ impl LusMap {
         // The LUs of a daemon that crashes alone fail over without a delay.
         let is_affected = state.rounds >= 2 && (crashed.len() >= 2 || crashed.contains(daemon));
         state.awaits_confirmation(lu)
-            || is_affected && (state.suspects.contains(lu) || state.deferred.contains(lu))
+            || is_affected && (state.candidates.contains(lu) || state.deferred.contains(lu))
     }
 
     /// Whether the rebalancer must keep the LU away from `daemon`, which has crashed on it or would delay it.
@@ -92,9 +92,9 @@ impl LusMap {
         let state = self.crash_state().unwrap_or(&none);
         let (tried, others): (Vec<LuId>, Vec<LuId>) =
             waiting.iter().partition(|lu| state.awaits_confirmation(lu));
-        let (suspects, deferred): (Vec<LuId>, Vec<LuId>) =
-            others.iter().partition(|lu| state.suspects.contains(lu));
-        let parts = suspects.chunks(suspects.len().div_ceil(BATCHES as usize).max(1)).enumerate();
+        let (candidates, deferred): (Vec<LuId>, Vec<LuId>) =
+            others.iter().partition(|lu| state.candidates.contains(lu));
+        let parts = candidates.chunks(candidates.len().div_ceil(BATCHES as usize).max(1)).enumerate();
         let parts = parts.map(|(index, lus)| Batch {
             lus: lus.to_vec(),
             delay: Duration::ZERO,
@@ -167,7 +167,7 @@ impl Entity for CrashState {
             crashes: self.crashes.iter().map(encode_crash).collect(),
             disks: disks.collect(),
             rounds: self.rounds,
-            suspects: self.suspects.iter().map(id).collect(),
+            candidates: self.candidates.iter().map(id).collect(),
             deferred: self.deferred.iter().map(id).collect(),
         }
         .encode_to_vec()
@@ -181,7 +181,7 @@ impl Entity for CrashState {
             crashes: state.crashes.iter().map(decode_crash).collect::<Result<_, _>>()?,
             blamed: state.disks.into_iter().map(decode_blame).collect::<Result<_, _>>()?,
             rounds: state.rounds,
-            suspects: ids(&state.suspects)?,
+            candidates: ids(&state.candidates)?,
             deferred: ids(&state.deferred)?,
         })
     }

@@ -26,8 +26,8 @@ pub(crate) const CRASHES_MAX: usize = 32;
 pub(crate) const BLAMED_MAX: usize = 64;
 /// Maximum number of crashes, and of versions, for each blamed LU.
 pub(crate) const EVIDENCE_MAX: usize = 4;
-/// Maximum number of suspects, and of deferred LUs.
-pub(crate) const SUSPECTS_MAX: usize = 4096;
+/// Maximum number of candidates, and of deferred LUs.
+pub(crate) const CANDIDATES_MAX: usize = 4096;
 
 /// No further LU is blamed while this many are suspended, because the fault is then probably in code that all LUs use.
 pub(crate) const SUSPENDED_MAX: usize = 8;
@@ -75,7 +75,7 @@ pub struct Evidence {
     pub is_trial: bool,
 }
 
-/// Suspects that a daemon opens together.
+/// Candidates that a daemon opens together.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Batch {
     /// The LUs.
@@ -140,8 +140,8 @@ pub(crate) struct CrashState {
     pub(crate) blamed: BTreeMap<LuId, Blame>,
     /// The number of crashes in the running search.
     pub(crate) rounds: u32,
-    pub(crate) suspects: BTreeSet<LuId>,
-    /// Former suspects that may hide a second cause. They are opened last.
+    pub(crate) candidates: BTreeSet<LuId>,
+    /// Former candidates that may hide a second cause. They are opened last.
     pub(crate) deferred: BTreeSet<LuId>,
 }
 

@@ -1,4 +1,4 @@
-//! The daemon's part in finding an LU that crashes its owners (decision 20): it tracks the open LUs, opens suspects in
+//! The daemon's part in finding an LU that crashes its owners (decision 20): it tracks the open LUs, opens candidates in
 //! batches, and ends suspensions. [`lus_map::change::crash`] makes the decisions.
 
 mod backend;

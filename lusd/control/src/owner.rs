@@ -59,7 +59,7 @@ pub mod steps;
 use attempt::{AcquireError, Held};
 pub use inspect::ServedClones;
 use standby::EarlyOpen;
-pub use standby::Suspects;
+pub use standby::SuspectedDaemons;
 
 pub use self::pool_semaphore::PerPoolSemaphore;
 use crate::rados::{OpenImage, Rados};
@@ -115,7 +115,7 @@ pub struct Shared {
     /// The latest map that this daemon has received.
     pub maps: watch::Receiver<Arc<LusMap>>,
     /// The daemons that peer heartbeats suggest may be dead.
-    pub suspects: Arc<Suspects>,
+    pub suspects: Arc<SuspectedDaemons>,
     /// Tracks the open LUs, and delays those that may have crashed a daemon.
     pub crashes: Arc<CrashTracker>,
     /// The block layer's state, shared with the connections. Used to wake commands that were waiting for an LU to

@@ -36,7 +36,7 @@ use tokio::time::{Instant, MissedTickBehavior};
 use tracing::{debug, info, warn};
 
 use super::errors::is_map_lost;
-use crate::owner::Suspects;
+use crate::owner::SuspectedDaemons;
 use crate::rados::fencer::FenceError;
 
 /// The leader polls its lease once a second. Once in this many polls, it checks whether to rebalance the LUs.
@@ -89,7 +89,7 @@ pub struct Driver {
     candidate: Candidate,
     verdicts: Vec<Verdict>,
     links: Option<watch::Receiver<Links>>,
-    suspects: Arc<Suspects>,
+    suspects: Arc<SuspectedDaemons>,
     evidence: HeartbeatDetector,
     roll: Job<(Instant, Result<NotifyProbe, StoreError>)>,
     /// Daemon instances that are considered dead because of missed heartbeats, each with the time of detection.
@@ -168,7 +168,7 @@ impl Driver {
     }
 
     /// Adds failure detection from peer heartbeats. Daemons that appear to have failed are published in `suspects`.
-    pub fn with_links(self, links: watch::Receiver<Links>, suspects: Arc<Suspects>) -> Self {
+    pub fn with_links(self, links: watch::Receiver<Links>, suspects: Arc<SuspectedDaemons>) -> Self {
         Self { links: Some(links), suspects, ..self }
     }
 

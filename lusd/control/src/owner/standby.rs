@@ -35,12 +35,12 @@ const EARLY_OPEN_DELAY: Duration = Duration::from_millis(150);
 /// The daemons that peer heartbeats suggest may be dead. Not a `watch` channel, because that wakes tasks in a random
 /// order, which a simulation cannot reproduce.
 #[derive(Debug, Default)]
-pub struct Suspects {
+pub struct SuspectedDaemons {
     ids: ArcSwap<BTreeSet<DaemonId>>,
     new: Notify,
 }
 
-impl Suspects {
+impl SuspectedDaemons {
     /// Replaces the set of suspected daemons, and wakes the waiters if any daemon is new.
     pub fn set(&self, ids: BTreeSet<DaemonId>) {
         let ids = Arc::new(ids);

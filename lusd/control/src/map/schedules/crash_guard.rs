@@ -20,12 +20,12 @@ pub(super) struct CrashGuard {
     catalog: SnapshotCatalog,
     since: Instant,
     /// Schedules with unfinished runs take turns, so that a crash is not counted against the others again.
-    suspects: Mutex<()>,
+    retries: Mutex<()>,
 }
 
 impl CrashGuard {
     pub(super) fn new(catalog: SnapshotCatalog) -> Self {
-        Self { catalog, since: Instant::now(), suspects: Mutex::new(()) }
+        Self { catalog, since: Instant::now(), retries: Mutex::new(()) }
     }
 
     /// Runs `work`, or returns why the schedule may not run now.
@@ -44,7 +44,7 @@ impl CrashGuard {
                 ));
             }
         }
-        let _turn = if unfinished > 0 { Some(self.suspects.lock().await) } else { None };
+        let _turn = if unfinished > 0 { Some(self.retries.lock().await) } else { None };
         let store = |runs| self.catalog.set_unfinished_runs(schedule, runs);
         store(unfinished.saturating_add(1)).await.map_err(|error| error.to_string())?;
         let done = work.await;
