@@ -17,6 +17,7 @@ use lusd_portal_helper::protocol::Request;
 use std::net::TcpListener;
 use std::os::unix::net::UnixDatagram;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
@@ -431,8 +432,10 @@ async fn serve(registered: Registered, again: bool) -> anyhow::Result<Running> {
     let has_plain_links = peer_listener.as_ref().is_some_and(|listener| !listener.is_secure());
     let security_health =
         security_health::monitor(control.clone(), service.clone(), follower.maps(), has_plain_links);
-    let linked =
-        peer_listener.map(|listener| listener.start(registration.key.clone(), follower.maps(), &service));
+    let has_shards = Arc::<AtomicBool>::default();
+    let linked = peer_listener.map(|listener| {
+        listener.start(registration.key.clone(), follower.maps(), &service, has_shards.clone())
+    });
     let (peers, heart) = linked.transpose()?.unzip();
     let (group_tag, up_from) = (registration.group_tag, registration.key.up_from);
     let fsid = follower.maps().borrow().fsid();
@@ -462,7 +465,8 @@ async fn serve(registered: Registered, again: bool) -> anyhow::Result<Running> {
         on_drain_progress: extend_stop_timeout,
         disabled_rules: DisabledRules::default(),
     };
-    let plane = ControlPlane::start(setup, || IscsiFrontEnd::start(&service, bound, group_tag)).await?;
+    let plane =
+        ControlPlane::start(setup, || IscsiFrontEnd::start(&service, bound, group_tag, has_shards)).await?;
     let (key, health_checks) = (plane.key().clone(), service.block.health_checks.clone());
     let mut running = Running {
         control,

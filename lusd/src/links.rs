@@ -3,6 +3,8 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow};
@@ -95,7 +97,7 @@ impl PeerListener {
     }
 
     /// Starts accepting peer connections and connecting to the other daemons. `service` executes the SCSI commands that
-    /// they forward to this daemon.
+    /// they forward to this daemon, while `has_shards` is set.
     ///
     /// # Errors
     /// As [`Peers::start`].
@@ -104,6 +106,7 @@ impl PeerListener {
         me: InstanceKey,
         maps: watch::Receiver<Arc<LusMap>>,
         service: &DataPath,
+        has_shards: Arc<AtomicBool>,
     ) -> anyhow::Result<(Peers, HeartbeatThread)> {
         let (peers, heartbeats, streams) =
             Peers::start(me, self.key, self.secure, self.listener, maps.clone())?;
@@ -114,7 +117,7 @@ impl PeerListener {
         }));
         tokio::spawn(report_link_faults(peers.clone(), service.block.health_checks.clone()));
         // This task ends when the peer links shut down.
-        tokio::spawn(receive(streams, service.iscsi.clone(), maps));
+        tokio::spawn(receive(streams, service.iscsi.clone(), maps, has_shards));
         Ok((peers, heartbeats))
     }
 }
@@ -159,10 +162,16 @@ async fn receive(
     mut streams: mpsc::Receiver<Accepted>,
     service: Arc<IscsiService>,
     maps: watch::Receiver<Arc<LusMap>>,
+    has_shards: Arc<AtomicBool>,
 ) {
     let mut next = 0;
     while let Some(accepted) = streams.recv().await {
         let daemon = accepted.peer().clone();
+        if !has_shards.load(SeqCst) {
+            // The links carry heartbeats from the registration on, but commands must wait until the LUs are published.
+            debug!(%daemon, "dropping a stream, because this daemon is starting or stopping");
+            continue;
+        }
         let known = maps.borrow().instance(&daemon.id, daemon.up_from).map(|start| start.portal_group_tag);
         let Some(group_tag) = known else {
             // Drop the stream. The other daemon will retry, and by then this daemon should have a newer LUS map that

@@ -5,6 +5,8 @@ use lusd_control::floating::Listen;
 use lusd_iscsi_tcp::service::IscsiService;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
 use anyhow::bail;
@@ -26,6 +28,8 @@ const RESET_TIMEOUT: Duration = Duration::from_millis(500);
 pub(super) struct IscsiFrontEnd {
     sessions: Arc<Sessions>,
     shards: Arc<Vec<ShardHandle>>,
+    /// Set while the shards accept connections, for the task that receives those of other daemons.
+    has_shards: Arc<AtomicBool>,
     /// The addresses of the daemon's own listeners.
     addresses: Vec<SocketAddr>,
     /// The task that accepts connections, until it has stopped.
@@ -35,11 +39,17 @@ pub(super) struct IscsiFrontEnd {
 
 impl IscsiFrontEnd {
     /// Starts the I/O threads (shards), and listens on the bound portals.
-    pub(super) fn start(service: &DataPath, bound: Bound, group_tag: u16) -> anyhow::Result<Self> {
+    pub(super) fn start(
+        service: &DataPath,
+        bound: Bound,
+        group_tag: u16,
+        has_shards: Arc<AtomicBool>,
+    ) -> anyhow::Result<Self> {
         let shards = (0..service.block.shards)
             .map(|index| ShardHandle::start(index, service.block.clone()))
             .collect::<anyhow::Result<Vec<_>>>()?;
         let shards = Arc::new(shards);
+        has_shards.store(true, SeqCst);
         let listeners = bound.listen()?;
         process::store_listeners(&listeners.sockets());
         let addresses = listeners.addresses();
@@ -48,7 +58,14 @@ impl IscsiFrontEnd {
         }
         let (stop_accepting, stop) = watch::channel(false);
         let accepting = Some(tokio::spawn(listeners.run(service.iscsi.clone(), shards.clone(), stop)));
-        Ok(Self { sessions: service.tasks.sessions.clone(), shards, addresses, accepting, stop_accepting })
+        Ok(Self {
+            sessions: service.tasks.sessions.clone(),
+            shards,
+            has_shards,
+            addresses,
+            accepting,
+            stop_accepting,
+        })
     }
 
     /// Returns the signal that closes further listeners together with the daemon's own.
@@ -94,6 +111,7 @@ impl FrontEnd for IscsiFrontEnd {
     }
 
     async fn close(self, timeout: Duration) -> anyhow::Result<bool> {
+        self.has_shards.store(false, SeqCst);
         self.sessions.close_all();
         let Some(shards) = Arc::into_inner(self.shards) else { bail!("a shard is still in use") };
         let joined = tokio::task::spawn_blocking(|| shards.into_iter().for_each(ShardHandle::join));
