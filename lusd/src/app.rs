@@ -610,6 +610,7 @@ impl Running {
             clients: self.plane.data_clients(),
             follow: self.plane.map_watch().clone(),
             missing_caps: self.plane.missing_caps(),
+            condition: self.plane.condition(),
             turn: RollingRestart { store, me, health_checks: service.health_checks.clone() },
             service,
             has_restarted,
@@ -686,8 +687,15 @@ impl Running {
                 restored::fence_unlisted(MapStore::open(&pool), &fencer, &before),
             );
         }
-        // A restore is no failure of the daemon, and must not lengthen its next pause.
-        let earlier = earlier.filter(|_| !matches!(reason, EndReason::Replaced(_)));
+        // Hosts must not wait in the backlog of a listener that nobody accepts from.
+        process::discard_stored_listeners();
+        let hang = self.plane.await_hang().await;
+        // A restore is no failure of the daemon, and must not lengthen its next pause. Neither does a hang, because the
+        // search for its cause needs the daemon back, and each round takes seconds by itself.
+        let earlier = earlier.filter(|_| hang.is_none() && !matches!(reason, EndReason::Replaced(_)));
+        if let Some(hang) = hang {
+            evidence::report_hang(hang).await;
+        }
         Ok(RunOutcome::Restart(RestartState::next(earlier, lived, self.plane.key().up_from)))
     }
 

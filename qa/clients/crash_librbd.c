@@ -1,6 +1,6 @@
-/* Preloaded into lusd: while the file $QA_CRASH exists, some librbd calls crash the process.
+/* Preloaded into lusd: while the file $QA_CRASH exists, some librbd calls crash the process, or hang one of its threads.
  *
- * A write crashes if its data begins with one of the words below. Every query of extents crashes. */
+ * A write crashes or hangs if its data begins with one of the words below. Every query of extents crashes. */
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <pthread.h>
@@ -11,7 +11,15 @@
 #include <string.h>
 #include <unistd.h>
 
-enum { THREAD_DELAY_US = 20000 };
+/* A stall is long enough for the watchdog to notice, but too short for a hang. */
+enum { THREAD_DELAY_US = 20000, STALL_S = 6, IMAGES_MAX = 256 };
+
+/* The pool of each image that was opened, newest last. */
+static struct {
+	rbd_image_t image;
+	rados_ioctx_t pool;
+} opened[IMAGES_MAX];
+static unsigned opened_count;
 
 static volatile bool is_rados_stuck;
 
@@ -32,6 +40,41 @@ static void *crash_later(void *null)
 	return NULL;
 }
 
+static void block_thread(rados_completion_t completion, void *argument)
+{
+	(void)completion;
+	(void)argument;
+	for (;;)
+		pause();
+}
+
+/* Blocks the callback thread of the image's RADOS client. */
+static int block_callbacks(rbd_image_t image)
+{
+	rados_completion_t completion;
+	unsigned index = opened_count - 1;
+
+	while (opened[index % IMAGES_MAX].image != image)
+		index--;
+	if (rados_aio_create_completion2(NULL, block_thread, &completion) < 0)
+		abort();
+	return rados_aio_stat(opened[index % IMAGES_MAX].pool, "rbd_directory", completion, NULL, NULL);
+}
+
+int rbd_open_by_id(rados_ioctx_t pool, const char *id, rbd_image_t *image, const char *snapshot)
+{
+	typeof(rbd_open_by_id) *real = dlsym(RTLD_NEXT, "rbd_open_by_id");
+	int result = real(pool, id, image, snapshot);
+
+	if (result == 0) {
+		unsigned index = __atomic_fetch_add(&opened_count, 1, __ATOMIC_SEQ_CST) % IMAGES_MAX;
+
+		opened[index].pool = pool;
+		opened[index].image = *image;
+	}
+	return result;
+}
+
 int rbd_aio_write(rbd_image_t image, uint64_t offset, size_t bytes, const char *data, rbd_completion_t completion)
 {
 	typeof(rbd_aio_write) *real = dlsym(RTLD_NEXT, "rbd_aio_write");
@@ -41,6 +84,12 @@ int rbd_aio_write(rbd_image_t image, uint64_t offset, size_t bytes, const char *
 		abort();
 	if (asks_for(data, "crash-thread"))
 		return -pthread_create(&thread, NULL, crash_later, NULL);
+	if (asks_for(data, "hang-call"))
+		block_thread(NULL, NULL);
+	if (asks_for(data, "hang-thread"))
+		return block_callbacks(image);
+	if (asks_for(data, "stall-call"))
+		sleep(STALL_S);
 	if (asks_for(data, "crash-rados")) {
 		is_rados_stuck = true;
 		abort();

@@ -1,4 +1,4 @@
-"""Daemons with a librbd that crashes on request, and hosts that keep asking for it, for the checks `crashing-disk` and `packages`."""
+"""Daemons with a librbd that crashes or hangs on request, and hosts that keep asking for it, for the checks `crashing-disk` and `packages`."""
 
 import contextlib
 import itertools
@@ -29,7 +29,7 @@ def block(text: str) -> bytes:
 
 
 def write(text: str) -> Command:
-    """A write of block 1. qa/clients/crash_librbd.c has the texts that crash."""
+    """A write of block 1. qa/clients/crash_librbd.c has the texts that crash or hang."""
     return cdbs.write(1, 0)[0], block(text), 0
 
 

@@ -26,4 +26,6 @@ def frozen_thread(pid: int, name: str) -> Iterator[None]:
     try:
         yield
     finally:
-        libc.ptrace(PTRACE_DETACH, tid, None, None)
+        if libc.ptrace(PTRACE_DETACH, tid, None, None) != 0:
+            # The daemon is restarting in place, and its exec waits until the tracer has reaped the thread.
+            os.waitpid(tid, WAIT_FOR_THREADS)

@@ -126,7 +126,7 @@ WRITTEN_FOR: tuple[tuple[tuple[str, ...], tuple[str, ...]], ...] = (
     (("lusd/ceph/src/monitor_list.rs", "lusd/control/src/map/reconnect*", "lusd/src/config/listen.rs"), ("qa replaced-monitors",)),
     (("lusd/portal-helper/src/*",), ("suite stale-write",)),
     (("lusd/peer/src/*", "lus-map/src/liveness/*"), ("qa rejecting-firewall",)),
-    (("lus*/src/*crash*", "lusd/ceph/src/fatal.rs", "tools/container/lusd-of-host"), ("qa crashing-disk",)),
+    (("lus*/src/*crash*", "lusd/control/src/watchdog*", "lusd/ceph/src/fatal.rs", "tools/container/lusd-of-host"), ("qa crashing-disk",)),
     (("lusd/block/src/barrier*", "lusd/tasks/src/forward*"), ("suite cluster-hosts",)),
     (("lusd/nvme-tcp/src/access*", "tools/lus/src/access*", "doc/hosts/lus-nvme*", "doc/hosts/*.rules"), ("suite nvme procedures",)),
     (("tools/lus/src/daemons/upgrade*", "tools/lus/src/daemons/daemon/stop*"), ("suite upgrade",)),

@@ -1,4 +1,4 @@
-//! Decides which LU crashes its owners, suspends it, and returns it to service (decision 20).
+//! Decides which LU crashes or hangs its owners, suspends it, and returns it to service (decision 20).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -64,12 +64,14 @@ pub fn record(
         when,
         report: evidence.report.map(Uuid::from_u128),
         host: evidence.host,
+        is_hang: evidence.is_hang,
         is_searched: evidence.lu.is_none() && evidence.host.is_none() && !evidence.is_own_panic,
         is_explained: false,
     };
     push_bounded(&mut state.crashes, crash.clone(), CRASHES_MAX);
     let blamed = if crash.is_searched { narrow(&mut state, evidence) } else { evidence.lu.map(lu_id) };
-    let (mut draft, mut message) = (Draft::new(map, origin), format!("lus.{daemon} crashed"));
+    let mut draft = Draft::new(map, origin);
+    let mut message = format!("lus.{daemon} {}", if evidence.is_hang { "hung" } else { "crashed" });
     // Every daemon runs a task for each LU. A suspension would not end the crashes of one that is only on standby.
     let is_involved = |lu: &LuId| {
         map.placement(lu).is_some_and(|at| at.owner == *daemon)

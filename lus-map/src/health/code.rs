@@ -84,12 +84,13 @@ codes! {
         "a daemon fails repeatedly, so no logical units are moved back to it", "check the daemon's log for the cause; \
          the warning clears once the daemon is stable";
     DaemonCrashes "LUS_DAEMON_CRASHES" Warn, "1 series of daemon crashes", "{} series of daemon crashes",
-        "daemons have crashed repeatedly, and no single disk is known to be the cause; the detail says whether the crashes \
-         follow a daemon or a host", "read the reports with ceph crash info ID, and report the bug; drain the daemon, \
-         disconnect the host, or release a suspected disk; the warning clears 30 minutes after the last crash";
+        "daemons have crashed or hung repeatedly, and no single disk is known to be the cause; the detail says whether that \
+         follows a daemon or a host", "read the reports with ceph crash info ID, or the daemon's log after a hang, and report the \
+         bug; drain the daemon, disconnect the host, or release a disk that is named as a candidate; the warning clears 30 minutes \
+         after the last crash or hang";
     DaemonStuck "LUS_DAEMON_STUCK" Err, "1 thread is stalled", "{} threads are stalled",
-        "a thread or a RADOS client of a daemon does not respond", "check the memory and local disks of the \
-         daemon's node; if this persists, restart the daemon";
+        "a thread or a RADOS client of a daemon does not respond", "check the CPU load, memory and local disks of the \
+         daemon's node, and ceph health detail; the daemon restarts by itself unless it is only overloaded";
     DaemonCaps "LUS_DAEMON_CAPS" Err, "1 daemon lacks capabilities", "{} daemons lack capabilities",
         "a daemon's cephx user lacks capabilities that the daemon needs", "run lus daemon auth ID to add the missing capabilities";
     DaemonKey "LUS_DAEMON_KEY" Warn, "1 daemon has a key that the monitors refuse", "{} daemons have keys that the monitors refuse",
@@ -175,8 +176,8 @@ codes! {
     LuReleased "LUS_LU_RELEASED" Warn, "1 logical unit is released", "{} logical units are released",
         "a disk was released with lus lu release; hosts get NOT READY", "run lus lu reacquire LU to serve the disk again";
     LuSuspended "LUS_LU_SUSPENDED" Err, "1 logical unit is suspended", "{} logical units are suspended",
-        "a disk has crashed its owners, so no daemon serves it until the next retry; its hosts wait", "read the reports \
-         with ceph crash info ID, and report the bug; remove the cause, then run lus lu resume LU";
+        "a disk has crashed or hung its owners, so no daemon serves it until the next retry; its hosts wait", "read the reports \
+         with ceph crash info ID, or the daemons' logs after a hang, and report the bug; remove the cause, then run lus lu resume LU";
     LuMigrating "LUS_LU_MIGRATING" Warn, "1 logical unit has an unfinished migration", "{} logical units have unfinished migrations",
         "lus lu migrate is copying a disk to another pool, or was interrupted; hosts can still use the disk", "wait for lus lu migrate to finish, or \
          run it again to resume";

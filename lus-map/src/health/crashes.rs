@@ -25,11 +25,13 @@ pub(super) fn suspended(map: &LusMap) -> Option<HealthCheck> {
             ),
             _ => "to serve it now".to_owned(),
         };
+        let crashes: Vec<&Crash> = blame.crashes.iter().collect();
         let text = format!(
-            "{name} is suspended for {} minutes from {}, because it crashed {}; {advice}: {}",
+            "{name} is suspended for {} minutes from {}, because it {} {}; {advice}: {}",
             blame.suspension().as_secs() / 60,
             blame.changed,
-            reports(&blame.crashes.iter().collect::<Vec<_>>()),
+            verb(&crashes),
+            reports(&crashes),
             command!("lus lu resume {}", name)
         );
         Some(Detail::new(Subject::Lu(*lu), text).with_occurrence(blame.changed.0))
@@ -48,7 +50,8 @@ pub(super) fn repeated(map: &LusMap, now: Timestamp) -> Option<HealthCheck> {
         crashed.len() == 1 && map.daemons().any(|it| it.state.is_up() && !crashed.contains(&it.id));
     if let Some(id) = crashed.first().filter(|_| is_local && is_repeated(&open)) {
         let text = format!(
-            "only lus.{id} has crashed, {} times: {}; check its node, and keep disks away from it: {}",
+            "only lus.{id} has {}, {} times: {}; check its node, and keep disks away from it: {}",
+            verb(&open),
             open.len(),
             reports(&open),
             command!("lus daemon drain {}", id)
@@ -73,14 +76,31 @@ pub(super) fn repeated(map: &LusMap, now: Timestamp) -> Option<HealthCheck> {
     }
     if !is_local && is_repeated(&open) {
         let text = format!(
-            "{} crashes have no known cause: {}{}",
+            "{} {} have no known cause: {}{}",
             open.len(),
+            noun(&open),
             reports(&open),
             candidates(map, state)
         );
         detail.push(Detail::new(Subject::Cluster, text));
     }
     HealthCheck::from_details(Code::DaemonCrashes, detail)
+}
+
+fn verb(crashes: &[&Crash]) -> &'static str {
+    by_kind(crashes, ["crashed", "hung", "crashed or hung"])
+}
+
+fn noun(crashes: &[&Crash]) -> &'static str {
+    by_kind(crashes, ["crashes", "hangs", "crashes and hangs"])
+}
+
+fn by_kind(crashes: &[&Crash], [no_hangs, only_hangs, both]: [&'static str; 3]) -> &'static str {
+    match crashes.iter().filter(|crash| crash.is_hang).count() {
+        0 => no_hangs,
+        hangs if hangs == crashes.len() => only_hangs,
+        _ => both,
+    }
 }
 
 /// Names the latest crashes, each with the ID that `ceph crash info` takes.

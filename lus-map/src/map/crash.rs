@@ -16,7 +16,7 @@ use crate::value::version::is_older;
 
 /// The number of batches into which a daemon divides its candidates.
 const BATCHES: u32 = 4;
-/// The time between batches. The last one opens before commands stop waiting for an owner, after 15 s.
+/// The time between batches. The last one opens before path checks stop waiting for an owner, after 15 s.
 const BATCH_INTERVAL: Duration = Duration::from_millis(2500);
 /// The interval between batches after [`FAST_ROUNDS`] crashes.
 const SLOW_BATCH_INTERVAL: Duration = Duration::from_secs(10);
@@ -116,6 +116,7 @@ fn encode_crash(crash: &Crash) -> pb::crash_state::Crash {
         host: crash.host.map(|host| host.to_string()).unwrap_or_default(),
         searched: crash.is_searched,
         explained: crash.is_explained,
+        hang: crash.is_hang,
     }
 }
 
@@ -125,6 +126,7 @@ fn decode_crash(crash: &pb::crash_state::Crash) -> Result<Crash, String> {
         when: Timestamp(crash.when_us),
         report: uuid(&crash.report).ok(),
         host: crash.host.parse().ok(),
+        is_hang: crash.hang,
         is_searched: crash.searched,
         is_explained: crash.explained,
     })

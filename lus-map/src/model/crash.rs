@@ -1,4 +1,4 @@
-//! Crashes of daemons, and the LUs that may have caused them (decision 20).
+//! Crashes of daemons, and the LUs that may have caused them (decision 20). A hang counts as a crash.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -67,6 +67,9 @@ pub struct Evidence {
     pub host: Option<IpAddr>,
     /// True for a panic on one of LUS's own threads, where librbd is not the cause.
     pub is_own_panic: bool,
+    /// True if a thread has hung instead of crashing. Version 0.8 does not save this field.
+    #[serde(default)]
+    pub is_hang: bool,
     /// The RBD-backed LUs that were open or waiting.
     pub lus: Vec<(u128, Activity)>,
     /// The batch of LUs that the daemon had just opened, if any.
@@ -93,6 +96,7 @@ pub(crate) struct Crash {
     pub(crate) when: Timestamp,
     pub(crate) report: Option<Uuid>,
     pub(crate) host: Option<IpAddr>,
+    pub(crate) is_hang: bool,
     /// Whether the crash is a round of a search.
     pub(crate) is_searched: bool,
     /// Whether the crash has led to a suspension.

@@ -6,7 +6,7 @@
 //!
 //!   stop:  hand over LUs and floating portals ─ wait for hosts to change paths ─ stop accepting ─ log out hosts
 //!            ─ close sessions ─ release LUs ─ shut down data clients ─ retire
-//!   end:   isolate ─ stop accepting ─ wait for the sessions to be reset
+//!   end:   isolate ─ stop accepting ─ wait for the sessions to be reset ─ find out whether a stuck thread hangs
 //! ```
 //!
 //! This module opens no socket and starts no thread. It reaches its environment through [`Rados`], [`PeerLinks`] and
@@ -63,7 +63,7 @@ use crate::rados::clients::{DataClient, DataClients};
 use crate::rados::fencer::Fencer;
 use crate::rados::pool_usage::PoolUsageMonitor;
 use crate::rados::single_flight::SingleFlight;
-use crate::watchdog::{Condition, Watchdog};
+use crate::watchdog::{Condition, Threads, Watchdog};
 
 /// How long startup waits for all LUs to become visible to hosts, and for this daemon's own LUs to be opened. LUs that
 /// take longer appear later. Longer than the timeout for an image's header, so that a hung pool delays none of them.
@@ -293,8 +293,14 @@ impl<F: FrontEnd> ControlPlane<F> {
         };
         plane.start_leader(leads_sender, links.as_deref(), setup.disabled_rules);
         plane.start_scheduler();
-        plane.start_crash_tracker();
-        plane.start_watchdog(identity.pool, links);
+        let threads = Threads {
+            pingers: plane.front_end.pingers(),
+            control: plane.shared.control.clone(),
+            clients: plane.shared.clients.clone(),
+            pool: identity.pool,
+        };
+        plane.start_crash_tracker(threads.clone());
+        plane.start_watchdog(threads, links);
         Ok(plane)
     }
 
@@ -345,23 +351,21 @@ impl<F: FrontEnd> ControlPlane<F> {
         }
     }
 
-    fn start_crash_tracker(&mut self) {
+    fn start_crash_tracker(&mut self, threads: Threads) {
         let Shared { me, store, crashes, maps, .. } = &*self.shared;
-        self.tasks.spawn(TaskKind::Monitor, crashes.clone().run_batches(maps.clone()));
+        self.tasks.spawn(TaskKind::Monitor, crashes.clone().run_batches(maps.clone(), threads));
         self.tasks.spawn(
             TaskKind::MapWriter,
             crashes.clone().run_expiry(me.id.clone(), store.clone(), maps.clone()),
         );
     }
 
-    fn start_watchdog(&mut self, pool: String, peers: Option<Arc<dyn PeerLinks>>) {
+    fn start_watchdog(&mut self, threads: Threads, peers: Option<Arc<dyn PeerLinks>>) {
         let watchdog = Watchdog {
             me: self.shared.me.clone(),
-            pingers: self.front_end.pingers(),
+            threads,
             rados: self.shared.rados.clone(),
-            control: self.shared.control.clone(),
-            clients: self.shared.clients.clone(),
-            pool,
+            crashes: self.shared.crashes.clone(),
             store: self.shared.store.clone(),
             follow: self.follow.clone(),
             service: self.shared.service.clone(),
@@ -442,7 +446,7 @@ impl<F: FrontEnd> ControlPlane<F> {
         self.leads.clone()
     }
 
-    /// Returns the state that the watchdog shares with the self-isolation task.
+    /// Returns the state that the watchdog shares with other tasks.
     pub fn condition(&self) -> Arc<Condition> {
         self.condition.clone()
     }

@@ -1,4 +1,4 @@
-//! The daemon's part in finding an LU that crashes its owners (decision 20): it tracks the open LUs, opens candidates in
+//! The daemon's part in finding an LU that crashes or hangs its owners (decision 20): it tracks the open LUs, opens candidates in
 //! batches, and ends suspensions. [`lus_map::change::crash`] makes the decisions.
 
 mod backend;
@@ -22,6 +22,7 @@ use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
 use self::backend::Attributed;
+use crate::watchdog::Threads;
 
 /// How long a batch waits for the LUs before it to open. An image that hangs must not block the others.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -44,6 +45,14 @@ struct Tracked {
     unit: Weak<Unit>,
     /// The number of ticks for which the LU still counts as busy.
     recent_io: Arc<AtomicU8>,
+    /// The last tick at which the LU was busy.
+    last_busy: Option<Instant>,
+}
+
+impl Tracked {
+    fn new(unit: &Arc<Unit>, phase: Phase, recent_io: Arc<AtomicU8>) -> Self {
+        Self { phase, unit: Arc::downgrade(unit), recent_io, last_busy: None }
+    }
 }
 
 #[derive(Default)]
@@ -73,9 +82,22 @@ impl CrashTracker {
     /// Adds the LUs to `evidence`, and stops the daemon from following the map. Allocates only if a list is too small.
     pub fn crashed(&self, evidence: &mut Evidence) {
         self.has_crashed.store(true, Relaxed);
+        self.describe(evidence, Instant::now());
+    }
+
+    /// Describes the LUs for a thread that has hung at `onset` or soon after. The caller adds the instance and the time.
+    pub(crate) fn evidence_of_hang(&self, onset: Instant) -> Evidence {
+        let mut evidence = Evidence { is_hang: true, ..Evidence::default() };
+        self.describe(&mut evidence, onset);
+        evidence
+    }
+
+    /// Adds the LUs to `evidence`. Those with any I/O since `onset` are busy.
+    fn describe(&self, evidence: &mut Evidence, onset: Instant) {
         let Some(state) = self.state.try_lock_for(LOCK_TIMEOUT) else { return };
         for (id, lu) in &state.lus {
             let has_io = lu.recent_io.load(Relaxed) > 0
+                || lu.last_busy >= Some(onset)
                 || lu.unit.upgrade().is_some_and(|unit| unit.gate.in_flight() > 0);
             let activity = match lu.phase {
                 Phase::Waiting => Activity::Waiting,
@@ -84,7 +106,7 @@ impl CrashTracker {
             };
             evidence.lus.push((id.0.as_u128(), activity));
         }
-        if let Some((batch, _)) = state.batch.as_ref().filter(|(_, until)| Instant::now() < *until) {
+        if let Some((batch, _)) = state.batch.as_ref().filter(|(_, until)| onset < *until) {
             evidence.batch.extend(batch.lus.iter().map(|lu| lu.0.as_u128()));
             evidence.is_trial = batch.is_trial;
         }
@@ -103,10 +125,7 @@ impl CrashTracker {
     }
 
     pub(crate) fn track(&self, unit: &Arc<Unit>, phase: Phase) {
-        self.state
-            .lock()
-            .lus
-            .insert(unit.id, Tracked { phase, unit: Arc::downgrade(unit), recent_io: Arc::default() });
+        self.state.lock().lus.insert(unit.id, Tracked::new(unit, phase, Arc::default()));
         if phase == Phase::Waiting {
             self.queued.notify_one();
         }
@@ -119,15 +138,15 @@ impl CrashTracker {
     /// Tracks a served LU, and wraps its back end so that a crash within a call names the LU.
     pub(crate) fn serve(&self, unit: &Arc<Unit>, inner: Box<dyn Backend>) -> Box<dyn Backend> {
         let backend = Attributed::new(unit.id, inner);
-        let tracked =
-            Tracked { phase: Phase::Open, unit: Arc::downgrade(unit), recent_io: backend.recent_io.clone() };
+        let tracked = Tracked::new(unit, Phase::Open, backend.recent_io.clone());
         self.state.lock().lus.insert(unit.id, tracked);
         Box::new(backend)
     }
 
     /// Ages the LUs' recent I/O. Call this four times a second.
     pub(crate) fn tick(&self) {
-        for lu in self.state.lock().lus.values().filter(|lu| lu.recent_io.load(Relaxed) > 0) {
+        for lu in self.state.lock().lus.values_mut().filter(|lu| lu.recent_io.load(Relaxed) > 0) {
+            lu.last_busy = Some(Instant::now());
             lu.recent_io.fetch_sub(1, Relaxed);
         }
     }
@@ -159,7 +178,7 @@ impl CrashTracker {
     }
 
     /// Admits the waiting LUs batch by batch, until the future is dropped.
-    pub(crate) async fn run_batches(self: Arc<Self>, maps: watch::Receiver<Arc<LusMap>>) {
+    pub(crate) async fn run_batches(self: Arc<Self>, maps: watch::Receiver<Arc<LusMap>>, threads: Threads) {
         loop {
             while self.in_phase(Phase::Waiting).is_empty() {
                 self.queued.notified().await;
@@ -169,6 +188,8 @@ impl CrashTracker {
             let interval = map.batch_interval();
             for batch in map.batches(&self.in_phase(Phase::Waiting)) {
                 sleep(interval + batch.delay).await;
+                // A hang shows only after seconds, and must not be blamed on a batch that opened after it had begun.
+                threads.until_responsive().await;
                 info!(lus = batch.lus.len(), "opening logical units that may have caused crashes");
                 self.admit(batch, Instant::now() + OPEN_TIMEOUT + 2 * interval);
                 self.until_opened().await;

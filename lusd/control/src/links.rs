@@ -4,7 +4,7 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use lus_map::InstanceKey;
+use lus_map::{Epoch, InstanceKey};
 use lusd_peer::{LinkSnapshot, Peers};
 use lusd_tasks::forward::Connecting;
 use tokio::sync::watch;
@@ -14,6 +14,8 @@ use tokio::time::Instant;
 pub trait PeerLinks: Send + Sync {
     /// Subscribes to the connectivity between the daemons.
     fn connectivity(&self) -> watch::Receiver<LinkSnapshot>;
+    /// Returns the highest map epoch that another daemon has reported in a heartbeat.
+    fn newest_epoch(&self) -> Epoch;
     /// Sets whether heartbeats report that this daemon cannot reach RADOS.
     fn set_cut(&self, cut: bool);
     /// Tells the other daemons that the control client had a reply from an OSD at `at`.
@@ -40,6 +42,10 @@ pub trait PeerLinks: Send + Sync {
 impl PeerLinks for Peers {
     fn connectivity(&self) -> watch::Receiver<LinkSnapshot> {
         Peers::connectivity(self)
+    }
+
+    fn newest_epoch(&self) -> Epoch {
+        Peers::newest_epoch(self)
     }
 
     fn set_cut(&self, cut: bool) {

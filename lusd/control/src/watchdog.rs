@@ -2,9 +2,11 @@
 //!
 //! | finding | condition | action |
 //! |---|---|---|
-//! | stuck | no response and no progress for [`PING_TIMEOUT`] from a shard, or from a data client while the control client responds (see `tracker`) | drop the map watch, so that the other daemons declare this one down |
-//! | isolated | no client gets a response from any monitor or OSD for [`PING_TIMEOUT`] | reset sessions, submit no I/O, reject logins |
-//! | cut | the same for half as long | notify the other daemons, which then probe this one through RADOS |
+//! | stuck | no response and no progress for [`PING_TIMEOUT`] from a shard, or from a RADOS client while another one responds (see `tracker`) | drop the map watch, so that the other daemons declare this one down |
+//! | hung | the thread of a stuck component does not run for twice that time more (see `hang`) | restart, and record that like a crash |
+//! | dead | a stuck data client gets no reply for two minutes, while the control client does | restart |
+//! | isolated | no client gets a response from any monitor or OSD for [`PING_TIMEOUT`], or for longer if the links show an outage of Ceph (see `outage`) | reset sessions, submit no I/O, reject logins |
+//! | cut | no such response for half of [`PING_TIMEOUT`] | notify the other daemons, which then probe this one through RADOS |
 //! | isolated and cut | no response from any OSD for [`PING_TIMEOUT`], while another daemon got prompt responses | both of the above |
 //!
 //! Silent OSDs alone prove nothing, because they may be silent to every daemon. While the map's OSD is silent, the
@@ -12,8 +14,7 @@
 //! [self-isolated](crate::self_isolation) daemon is isolated too.
 //!
 //! If a data client gets stuck while it opens images, these are first marked as [suspect](lus_map::Lu::suspect), so
-//! that they cannot hang the next daemon too. If the client stays stuck, the daemon restarts. A data client that
-//! turns out to be blocklisted is replaced.
+//! that they cannot hang the next daemon too. A data client that turns out to be blocklisted is replaced.
 //!
 //! All these states clear automatically. Isolation ends only once a fresh read of the map shows this instance as still
 //! up.
@@ -30,25 +31,29 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use lus_map::change::operation;
-use lus_map::liveness::limits::CUT_THRESHOLD;
+use lus_map::crash::Evidence;
+use lus_map::liveness::limits::{BACKLOG_TIMEOUT, CUT_THRESHOLD, PING_TIMEOUT};
 use lus_map::{Code, HealthSubject, InstanceKey, LuId, LusMap};
 use lus_map_store::{MapStore, MapWatch, StoreError};
 use lusd_block::service::BlockService;
-use lusd_block::shard::Pinger;
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior};
 use tracing::{error, info, warn};
 
 use self::cpu_waits::CpuWaits;
-use self::suspects::{Action, Suspects};
+use self::hang::ThreadState;
+pub use self::hang::Threads;
 use self::tracker::{Component, Findings, GAP, Isolation, LARGE_CLIENT_TIMEOUT, PING_INTERVAL, PingTracker};
+use crate::crashes::CrashTracker;
 use crate::links::PeerLinks;
 use crate::map::register::{self, EndReason};
-use crate::rados::clients::{DataClient, DataClients};
+use crate::rados::clients::DataClient;
 use crate::rados::{PingReply, Rados};
 
 pub mod cpu_waits;
-mod suspects;
+mod hang;
+mod outage;
 mod tracker;
 
 /// How often the ping timeouts are checked.
@@ -58,29 +63,39 @@ const TICK: Duration = Duration::from_millis(250);
 /// the daemon cannot fence meanwhile.
 const MONITORS_REPORTED_AFTER: Duration = Duration::from_secs(10);
 
-/// The state that the watchdog shares with the [self-isolation](crate::self_isolation) task.
+/// The state that the watchdog shares with other tasks.
 #[derive(Debug, Default)]
 pub struct Condition {
     /// Set by the watchdog while the monitors do not respond.
     pub(crate) lacks_monitors: AtomicBool,
     /// While this is set, the watchdog keeps the daemon isolated.
     pub(crate) is_self_isolated: AtomicBool,
+    /// Set by the watchdog while neither monitors nor OSDs respond. The daemon need not be isolated then.
+    pub(crate) lacks_rados: AtomicBool,
+    /// Outlives the watchdog, because the other daemons declare this one down before a hang is certain.
+    thread: watch::Sender<ThreadState>,
+}
+
+impl Condition {
+    /// Waits until an observed thread has responded or is known to hang. Returns the evidence of a hang.
+    pub(crate) async fn await_hang(&self) -> Option<Evidence> {
+        let mut thread = self.thread.subscribe();
+        let is_known = thread.wait_for(|state| !matches!(state, ThreadState::Observed(_)));
+        match &*tokio::time::timeout(BACKLOG_TIMEOUT, is_known).await.ok()?.ok()? {
+            ThreadState::Hung(evidence) => evidence.clone(),
+            ThreadState::Responsive | ThreadState::Observed(_) => None,
+        }
+    }
 }
 
 /// The watchdog task, with the components that it pings and notifies.
 pub struct Watchdog {
     /// This daemon instance.
     pub me: InstanceKey,
-    /// Handles for pinging the I/O threads (shards).
-    pub pingers: Vec<Pinger>,
-    /// Tells how long the process has waited for a CPU.
+    /// The shards and RADOS clients.
+    pub threads: Threads,
+    /// Tells how long the process has waited for a CPU, and spawns tasks.
     pub rados: Arc<dyn Rados>,
-    /// The RADOS client for the map and the LUs' ownership records.
-    pub control: DataClient,
-    /// The RADOS clients for image I/O.
-    pub clients: Arc<DataClients>,
-    /// The pool that holds the LUS map.
-    pub pool: String,
     /// Storage of the LUS map.
     pub store: MapStore,
     /// The watch on the LUS map. It is dropped while a shard or RADOS client is stuck, so that the other daemons
@@ -91,15 +106,17 @@ pub struct Watchdog {
     pub service: Arc<BlockService>,
     /// The peer links, used to tell other daemons when RADOS is unresponsive.
     pub peers: Option<Arc<dyn PeerLinks>>,
-    /// Shared with the self-isolation task.
+    /// Describes the LUs at the time of a hang.
+    pub crashes: Arc<CrashTracker>,
+    /// Shared with other tasks.
     pub condition: Arc<Condition>,
 }
 
 impl Watchdog {
     /// Runs until this daemon instance has to end: either it was declared down or fenced while RADOS was unreachable,
-    /// or an image has hung a data client.
+    /// or a component does not recover.
     pub async fn run(self) -> EndReason {
-        let mut suspects = None;
+        let mut marked = Vec::new();
         let mut pulses = PingTracker::new(Instant::now());
         let (mut pings, mut callback_pings) = (JoinSet::new(), JoinSet::new());
         let mut cpu_waits = None;
@@ -117,7 +134,7 @@ impl Watchdog {
                 Some(answer) = pings.join_next() => {
                     if let Ok((who, reply)) = answer {
                         if let (Component::Data(addr), PingReply::Fenced) = (&who, reply) {
-                            self.clients.report_fenced(addr);
+                            self.threads.clients.report_fenced(addr);
                         }
                         pulses.answered(&who, Instant::now());
                     }
@@ -158,10 +175,15 @@ impl Watchdog {
             found.cut |= lacks_osds;
             let self_isolated =
                 self.condition.is_self_isolated.load(Relaxed).then_some(Isolation::SelfIsolated);
-            found.isolation =
-                self_isolated.or(found.isolation).or(lacks_osds.then_some(Isolation::OsdsSilent));
+            found.isolation = self_isolated
+                .or(self.check_rados(&pulses, now))
+                .or(lacks_osds.then_some(Isolation::OsdsSilent));
             self.check_monitors(&pulses, now);
-            if let Some(reason) = self.check_suspects(&mut suspects, &findings, &found).await {
+            if found.stuck != findings.stuck {
+                self.condition.thread.send_replace(ThreadState::Responsive);
+                self.mark_opening_images(&mut marked, found.stuck.as_ref()).await;
+            }
+            if let Some(reason) = found.stuck.as_ref().and_then(|who| self.check_stuck(who, &pulses, now)) {
                 return reason;
             }
             self.act_on_findings(&findings, &found, &pulses, now);
@@ -181,17 +203,17 @@ impl Watchdog {
                 self.send_pings(&mut pulses, &mut pings, now);
             }
             if fence_check.is_empty() && pulses.waiting(&Component::Control, now) >= CUT_THRESHOLD {
-                fence_check.spawn(check_fence(self.control.clone(), unfenced_at));
+                fence_check.spawn(check_fence(self.threads.control.clone(), unfenced_at));
             }
         }
     }
 
     /// Records which clients have had replies from OSDs, and tells the other daemons if the control client has.
     fn record_replies(&self, pulses: &mut PingTracker, now: Instant) {
-        for client in self.clients.current() {
+        for client in self.threads.clients.watched() {
             pulses.record_replies(&Component::Data(client.addr().clone()), client.replies(), now);
         }
-        if pulses.record_replies(&Component::Control, self.control.replies(), now)
+        if pulses.record_replies(&Component::Control, self.threads.control.replies(), now)
             && let Some(peers) = &self.peers
         {
             peers.set_progress(now);
@@ -219,6 +241,23 @@ impl Watchdog {
         is_cut_off
     }
 
+    /// Decides whether the silence of all monitors and OSDs isolates the daemon.
+    fn check_rados(&self, pulses: &PingTracker, now: Instant) -> Option<Isolation> {
+        let silence = pulses.rados_silence(now);
+        let lacks_rados = silence >= PING_TIMEOUT;
+        let lacked_rados = self.condition.lacks_rados.swap(lacks_rados, Relaxed);
+        if !lacks_rados {
+            return None;
+        }
+        if silence >= outage::silence_timeout(&self.follow.map(), &self.me, self.peers.as_deref()) {
+            return Some(Isolation::RadosSilent);
+        }
+        if !lacked_rados {
+            warn!("RADOS does not respond, and no other daemon is known to have taken over: hosts wait");
+        }
+        None
+    }
+
     /// Reports silent monitors. The daemon keeps serving, because I/O needs only the OSDs.
     fn check_monitors(&self, pulses: &PingTracker, now: Instant) {
         let waiting = pulses.waiting(&Component::Monitors, now);
@@ -239,42 +278,59 @@ impl Watchdog {
         }
     }
 
-    /// Marks the images that a stuck data client was opening, and clears the marks if it recovers. Returns a reason if the
-    /// daemon has to restart.
-    async fn check_suspects(
-        &self,
-        suspects: &mut Option<Suspects>,
-        before: &Findings,
-        found: &Findings,
-    ) -> Option<EndReason> {
-        if found.stuck.is_none() {
-            self.mark(&suspects.take()?.lus, false).await;
+    /// Observes the thread of the stuck component `who`. Returns a reason if the daemon has to restart.
+    fn check_stuck(&self, who: &Component, pulses: &PingTracker, now: Instant) -> Option<EndReason> {
+        match *self.condition.thread.borrow() {
+            ThreadState::Hung(_) => return Some(EndReason::Hung(who.to_string())),
+            _ if pulses.is_dead(who, now) => return Some(EndReason::Hung(who.to_string())),
+            ThreadState::Observed(_) => return None,
+            ThreadState::Responsive => {}
         }
-        let Some(Component::Data(addr)) = &found.stuck else { return None };
-        if suspects.is_none() && found.stuck != before.stuck {
-            *suspects = Suspects::new(self.clients.opening_in(addr));
-        }
-        let suspects = suspects.as_mut()?;
-        let action = suspects.tick();
-        if action == Action::Mark && self.mark(&suspects.lus, true).await {
-            suspects.set_marked();
-        }
-        (action == Action::Restart).then(|| EndReason::Hung(addr.clone()))
+        // Collect the evidence now, because a failover takes the LUs away before the hang is certain.
+        let (ping, onset) = (self.threads.ping(who)?, pulses.last_ran(who)?);
+        let evidence = (*who != Component::Control).then(|| self.crashes.evidence_of_hang(onset));
+        let (condition, rados, time) = (self.condition.clone(), self.rados.clone(), 2 * pulses.timeout(who));
+        condition.thread.send_replace(ThreadState::Observed(who.clone()));
+        let who = who.clone();
+        self.rados.spawn(Box::pin(async move {
+            let hangs = hang::stays_unanswered(ping, time, &*rados).await;
+            condition.thread.send_modify(|state| {
+                // A client that was replaced meanwhile no longer matters.
+                if matches!(state, ThreadState::Observed(observed) if *observed == who) {
+                    *state = if hangs { ThreadState::Hung(evidence) } else { ThreadState::Responsive };
+                }
+            });
+        }));
+        None
     }
 
-    /// Marks LUs in the map as suspected of hanging a RADOS client, or clears the marks. Returns false if the update
-    /// failed. A slow update continues in the background, because the watchdog must not stall.
-    async fn mark(&self, lus: &[LuId], suspect: bool) -> bool {
+    /// Marks the images that a stuck data client is opening, and clears the marks once nothing is stuck.
+    async fn mark_opening_images(&self, marked: &mut Vec<LuId>, stuck: Option<&Component>) {
+        match stuck {
+            None => self.mark(&std::mem::take(marked), false).await,
+            Some(Component::Data(addr)) if marked.is_empty() => {
+                *marked = self.threads.clients.opening_in(addr);
+                marked.sort();
+                self.mark(marked, true).await;
+            }
+            Some(_) => {}
+        }
+    }
+
+    /// Marks LUs in the map as suspected of hanging a RADOS client, or clears the marks. A slow update continues in the
+    /// background, because the watchdog must not stall. If it fails, a search finds the image, as for any other hang.
+    async fn mark(&self, lus: &[LuId], suspect: bool) {
+        if lus.is_empty() {
+            return;
+        }
         let (store, lus) = (self.store.clone(), lus.to_vec());
-        let update = tokio::spawn(async move {
-            let updated = store.update(|map, origin| operation::suspect(map, origin, &lus, suspect)).await;
-            match &updated {
+        let update = self.rados.spawn(Box::pin(async move {
+            match store.update(|map, origin| operation::suspect(map, origin, &lus, suspect)).await {
                 Ok(updated) => warn!("{}", updated.message),
                 Err(error) => warn!(%error, "cannot record in the map which images may hang a RADOS client"),
             }
-            updated.is_ok()
-        });
-        !matches!(tokio::time::timeout(GAP / 2, update).await, Ok(Ok(false) | Err(_)))
+        }));
+        let _ = tokio::time::timeout(GAP / 2, update).await;
     }
 
     fn is_up(&self, map: &LusMap) -> bool {
@@ -306,12 +362,15 @@ impl Watchdog {
         }
     }
 
-    /// Pings the callback thread of each data client whose ping of the map object is late.
+    /// Pings the callback thread of each RADOS client whose ping of the map object is late.
     fn send_callback_pings(&self, pulses: &mut PingTracker, pings: &mut JoinSet<Component>, now: Instant) {
-        for client in self.clients.current() {
-            let who = Component::Data(client.addr().clone());
-            if pulses.waiting(&who, now) >= PING_INTERVAL && pulses.start_callback_ping(&who) {
-                let ping = client.ping_callbacks(&self.pool);
+        let data =
+            self.threads.clients.watched().into_iter().map(|client| Component::Data(client.addr().clone()));
+        for who in data.chain([Component::Control]) {
+            if pulses.waiting(&who, now) >= PING_INTERVAL
+                && pulses.start_callback_ping(&who)
+                && let Some(ping) = self.threads.ping(&who)
+            {
                 pings.spawn(async move {
                     ping.await;
                     who
@@ -326,7 +385,7 @@ impl Watchdog {
         pings: &mut JoinSet<(Component, PingReply)>,
         now: Instant,
     ) {
-        for (index, pinger) in self.pingers.iter().enumerate() {
+        for (index, pinger) in self.threads.pingers.iter().enumerate() {
             let who = Component::Shard(index);
             if pulses.start_ping(&who, now) {
                 let pinger = pinger.clone();
@@ -336,23 +395,23 @@ impl Watchdog {
                 });
             }
         }
-        let clients = self.clients.current();
+        let clients = self.threads.clients.watched();
         pulses.retain(|who| match who {
             Component::Data(addr) => clients.iter().any(|client| client.addr() == addr),
             _ => true,
         });
         let data = clients.into_iter().map(|client| (Component::Data(client.addr().clone()), client));
-        for (who, client) in data.chain([(Component::Control, self.control.clone())]) {
-            if self.clients.is_for_large_images(client.addr()) {
+        for (who, client) in data.chain([(Component::Control, self.threads.control.clone())]) {
+            if self.threads.clients.is_for_large_images(client.addr()) {
                 pulses.set_timeout(&who, LARGE_CLIENT_TIMEOUT);
             }
             if pulses.start_ping(&who, now) {
-                let answer = client.ping(&self.pool);
+                let answer = client.ping(&self.threads.pool);
                 pings.spawn(async move { (who, answer.await) });
             }
         }
         if pulses.start_ping(&Component::Monitors, now) {
-            let control = self.control.clone();
+            let control = self.threads.control.clone();
             pings.spawn(async move {
                 let _ = control.wait_for_latest_osdmap().await;
                 (Component::Monitors, PingReply::Answered)

@@ -314,7 +314,7 @@ pub const OPTIONS: &[OptionSpec] = &[
         "lus_suspend_crashing_disks",
         Kind::Bool,
         "true",
-        "stop serving a disk that crashes its owners, and retry it later",
+        "stop serving a disk that crashes or hangs its owners, and retry it later",
     ),
     row("pid_file", Kind::Text, "", "file to write the process ID to"),
     row(

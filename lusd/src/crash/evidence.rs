@@ -1,4 +1,4 @@
-//! Gets the evidence of a crash into the map, where it may suspend an LU (decision 20).
+//! Gets the evidence of a crash or a hang into the map, where it may suspend an LU (decision 20).
 //!
 //! ```text
 //!   crashed thread ── collect ── save to a file ─┬─ crash report ── wait ──► exit
@@ -96,18 +96,38 @@ impl Drop for Recorder {
     }
 }
 
-/// Collects and saves the evidence on the crashed thread, and starts its commit. Only the first crash counts.
+/// Collects and saves the evidence on the crashed thread, and starts its commit.
 pub(super) fn collect(when: jiff::Timestamp, report: Option<Uuid>, is_own_panic: bool) {
+    submit(when, |evidence, tracker| {
+        evidence.report = report.map(|id| id.as_u128());
+        evidence.lu = crash_context::lu().map(|lu| lu.0.as_u128());
+        (evidence.host, evidence.is_own_panic) = (crash_context::host(), is_own_panic);
+        tracker.crashed(evidence);
+    });
+}
+
+/// Saves the evidence of a hang, and tries to commit it. That fails if the instance is already fenced.
+pub(crate) async fn report_hang(hang: Evidence) {
+    let report = tokio::task::spawn_blocking(move || {
+        submit(jiff::Timestamp::now(), |evidence, _| {
+            let Evidence { fsid, up_from, version, when, .. } = std::mem::take(evidence);
+            *evidence = Evidence { fsid, up_from, version, when, ..hang };
+        });
+        await_commit();
+    });
+    // The run directory may be on a disk that hangs.
+    let _ = tokio::time::timeout(2 * COMMIT_TIMEOUT, report).await;
+}
+
+/// Lets `describe` complete the evidence, saves it, and starts its commit. Only an instance's first evidence counts.
+fn submit(when: jiff::Timestamp, describe: impl FnOnce(&mut Evidence, &CrashTracker)) {
     let Some(mut prepared) = PREPARED.try_lock() else { return };
     let Some(Prepared { tracker, evidence, json, file, commit }) = &mut *prepared else { return };
     if CRASHED.set(Instant::now()).is_err() {
         return;
     }
     evidence.when = when.as_microsecond().unsigned_abs();
-    evidence.report = report.map(|id| id.as_u128());
-    evidence.lu = crash_context::lu().map(|lu| lu.0.as_u128());
-    (evidence.host, evidence.is_own_panic) = (crash_context::host(), is_own_panic);
-    tracker.crashed(evidence);
+    describe(evidence, tracker);
     // Either of the two ways suffices, and nothing can be done about an error.
     let _ = serde_json::to_writer(&mut *json, evidence);
     let _ = commit.try_send(std::mem::take(evidence));
@@ -149,7 +169,12 @@ fn read(file: &Path) -> io::Result<Evidence> {
 
 async fn record(store: &MapStore, id: &DaemonId, evidence: &Evidence) -> Result<Updated, StoreError> {
     let updated = store.update(|map, origin| crash::record(map, origin, id, evidence)).await;
-    let updated = updated.inspect_err(|error| warn!(%error, "cannot record the crash in the map"))?;
+    let updated = updated.inspect_err(|error| {
+        // A daemon that hangs is usually fenced first. Its next instance commits the file.
+        if !error.is_fenced() {
+            warn!(%error, "cannot record the crash or hang in the map");
+        }
+    })?;
     if updated.changed() {
         warn!("{}", updated.message);
     }

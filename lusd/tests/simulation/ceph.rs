@@ -226,7 +226,8 @@ impl RadosClient for SimClient {
                 std::future::pending::<()>().await;
             }
             if let Some(daemon) = self.env.node.daemon() {
-                crate::crashes::reach(&daemon, crate::crashes::Call::Open, lu_index(&lu.id)).await;
+                crate::crashes::reach(&daemon, &self.client, crate::crashes::Call::Open, lu_index(&lu.id))
+                    .await;
             }
             let open = Image::open(&self.client, &self.env.oracle, lu_index(&lu.id));
             let image = self.env.step(["open", "opened"], open).await?;

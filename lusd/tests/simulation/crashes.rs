@@ -1,4 +1,4 @@
-//! LUs that crash their owners, while the oracle checks the hosts' data, the reservations and the fences.
+//! LUs that crash or hang their owners, while the oracle checks the hosts' data, the reservations and the fences.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
@@ -10,6 +10,7 @@ use lus_map::crash::Evidence;
 use tokio::time::sleep;
 
 use crate::daemon::Daemon;
+use crate::rados::Client;
 use crate::sim::lock;
 use crate::tests::env_number;
 use crate::world::{ProcessFault, World, lu_id, lu_index};
@@ -42,9 +43,19 @@ struct Bug {
     node: Option<usize>,
     /// Whether the first daemon that crashes stays down.
     is_first_lost: bool,
+    /// The threads that hang instead of crashing, if any.
+    hangs: Option<Hang>,
 }
 
-const IN_CALL: Bug = Bug { lus: &[5], call: Call::Io, is_on_thread: false, node: None, is_first_lost: false };
+/// The threads that a bug blocks.
+#[derive(Clone, Copy, Debug)]
+enum Hang {
+    Callbacks,
+    Shards,
+}
+
+const IN_CALL: Bug =
+    Bug { lus: &[5], call: Call::Io, is_on_thread: false, node: None, is_first_lost: false, hangs: None };
 const ON_THREAD: Bug = Bug { is_on_thread: true, ..IN_CALL };
 
 /// The world's bug, and the instances that it has crashed.
@@ -54,22 +65,33 @@ pub(crate) struct Bugs {
     crashed: Mutex<BTreeSet<InstanceKey>>,
 }
 
+/// The evidence of a failure of `daemon` at this time, without its cause.
+pub(crate) fn evidence(world: &World, daemon: &Daemon) -> Evidence {
+    Evidence {
+        fsid: world.map().fsid().as_u128(),
+        up_from: daemon.me.up_from.0,
+        version: VERSION.to_owned(),
+        when: world.sim.timestamp().0,
+        ..Evidence::default()
+    }
+}
+
 /// Returns unless the call crashes the daemon. As in `lusd::crash`, the other tasks run on until the map has the evidence.
-pub(crate) async fn reach(daemon: &Arc<Daemon>, call: Call, lu: usize) {
+pub(crate) async fn reach(daemon: &Arc<Daemon>, client: &Client, call: Call, lu: usize) {
     let Some(world) = daemon.world.upgrade() else { return };
     let applies = |bug: &Bug| {
         bug.call == call && bug.lus.contains(&lu) && bug.node.is_none_or(|node| node == daemon.node.index)
     };
     let Some(bug) = lock(&world.bugs.bug).filter(applies) else { return };
-    if lock(&world.bugs.crashed).insert(daemon.me.clone()) {
-        let mut evidence = Evidence {
-            fsid: world.map().fsid().as_u128(),
-            up_from: daemon.me.up_from.0,
-            version: VERSION.to_owned(),
-            when: world.sim.timestamp().0,
-            lu: (!bug.is_on_thread).then(|| lu_id(lu).0.as_u128()),
-            ..Evidence::default()
-        };
+    let is_first = lock(&world.bugs.crashed).insert(daemon.me.clone());
+    if let Some(hang) = bug.hangs {
+        match hang {
+            Hang::Callbacks => world.rados.state().callbacks(&client.addr).shut(),
+            Hang::Shards => daemon.shards.iter().for_each(|shard| shard.thread.stop()),
+        }
+    } else if is_first {
+        let mut evidence =
+            Evidence { lu: (!bug.is_on_thread).then(|| lu_id(lu).0.as_u128()), ..evidence(&world, daemon) };
         daemon.crashes.crashed(&mut evidence);
         let (crashed, is_lost) = (daemon.clone(), bug.is_first_lost && crashes(&world) == 1);
         daemon.process.spawn(async move {
@@ -164,6 +186,24 @@ fn search_finds_the_lu_that_crashes_a_thread_of_librbd() {
 #[test]
 fn search_finds_two_lus() {
     assert_contained(Bug { lus: &[2, 5], ..ON_THREAD }, 150, 6..=15);
+}
+
+#[test]
+fn search_finds_the_lu_that_hangs_its_owners() {
+    for (daemons, hang) in [(1, Hang::Callbacks), (2, Hang::Callbacks), (3, Hang::Shards)] {
+        simulate(async {
+            let world = suffer(daemons, Bug { hangs: Some(hang), ..ON_THREAD }, 0).await;
+            let begun = tokio::time::Instant::now();
+            while world.map().suspended().next().is_none() && begun.elapsed() < 180 * SECOND {
+                sleep(SECOND).await;
+            }
+            eprintln!("{daemons} daemons, {hang:?}: {} hangs in {:?}", crashes(&world), begun.elapsed());
+            sleep(25 * SECOND).await;
+            assert_suspended(&world, ON_THREAD.lus);
+            assert!((4..=10).contains(&crashes(&world)), "{} hangs", crashes(&world));
+            recover(&world).await;
+        });
+    }
 }
 
 #[test]

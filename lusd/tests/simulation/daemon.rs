@@ -6,7 +6,8 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
-use lus_map::change::daemon as change;
+use lus_map::change::{crash, daemon as change};
+use lus_map::crash::Evidence;
 use lus_map::liveness::watchers::Rules;
 use lus_map::{InstanceKey, LusMap};
 use lus_map_store::MapStore;
@@ -34,7 +35,7 @@ use crate::oracle::Oracle;
 use crate::process::Process;
 use crate::rados::{Client, Rados};
 use crate::rules::{Rule, heartbeat_rules, watch_detector_rules};
-use crate::sim::Sim;
+use crate::sim::{Sim, lock};
 use crate::target::{ServedImage, Sessions, Shard};
 use crate::world::{FSID, Node, TARGET, World};
 use crate::{detector, peer_session, portals};
@@ -210,6 +211,12 @@ async fn run(
         Err(EndReason::Superseded { newest, .. }) if world.sim.is_disabled(Rule::SupersededEnds) => newest,
         Err(reason) => return Err(reason.into()),
     };
+    let hang = plane.await_hang().await;
+    let earlier = earlier.filter(|_| hang.is_none());
+    *lock(&node.saved_evidence) = hang.map(|hang| {
+        let Evidence { fsid, up_from, version, when, .. } = crate::crashes::evidence(world, &daemon);
+        Evidence { fsid, up_from, version, when, ..hang }
+    });
     Ok(Ended::Restart(RestartState::next(earlier, begun.elapsed(), up_from)))
 }
 
@@ -230,6 +237,11 @@ async fn register(
     let map = store.latest_or_create().await?;
     if let Some(earlier) = earlier {
         register::check_not_superseded(&map, &node.id, earlier.up_from)?;
+    }
+    let saved = lock(&node.saved_evidence).clone();
+    if let Some(evidence) = saved {
+        store.update(|map, origin| crash::record(map, origin, &node.id, &evidence)).await?;
+        lock(&node.saved_evidence).take();
     }
     let client = |_| rados.client(world.rados.client(process, &node.ip));
     let clients: Vec<DataClient> = (0..DATA_CLIENTS).map(client).collect();

@@ -6,8 +6,8 @@
 //! connections are blocked, a connection from the other end carries both directions.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::SeqCst;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -111,20 +111,35 @@ pub(crate) struct Links {
     reach: Mutex<BTreeMap<InstanceKey, Reach>>,
     /// The clock value in each peer's last heartbeat.
     clocks: Mutex<BTreeMap<InstanceKey, Duration>>,
+    /// The highest map epoch in any peer's heartbeat.
+    newest_epoch: AtomicU64,
     /// Raft election messages that are not processed yet, each with the id of its sender's set of voters.
     ballots: Mutex<Vec<(u64, Vec<u8>)>>,
 }
 
 impl Links {
     pub(crate) fn new() -> Arc<Self> {
-        let (connectivity, cut, progress, reach, clocks, ballots) = Default::default();
-        Arc::new(Self { begun: Instant::now(), connectivity, cut, progress, reach, clocks, ballots })
+        let (connectivity, cut, progress, reach, clocks, newest_epoch, ballots) = Default::default();
+        Arc::new(Self {
+            begun: Instant::now(),
+            connectivity,
+            cut,
+            progress,
+            reach,
+            clocks,
+            newest_epoch,
+            ballots,
+        })
     }
 }
 
 impl PeerLinks for Links {
     fn connectivity(&self) -> watch::Receiver<LinkSnapshot> {
         self.connectivity.subscribe()
+    }
+
+    fn newest_epoch(&self) -> Epoch {
+        Epoch(self.newest_epoch.load(SeqCst))
     }
 
     fn set_cut(&self, cut: bool) {
@@ -181,6 +196,7 @@ pub(crate) async fn run(world: Arc<World>, me: Arc<Daemon>) {
                     table.opened(&key, reached);
                 }
                 link.heard = at;
+                me.links.newest_epoch.fetch_max(other.maps.borrow().epoch().0, SeqCst);
                 if lock(&other.links.progress).is_some_and(|last| at - last < WATCH_TIMEOUT) {
                     progressing.insert(key.clone());
                 }

@@ -15,17 +15,20 @@ use crate::world::World;
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// One of two daemons, with its control client and one of its data clients.
-struct Subject {
-    world: Arc<World>,
-    daemon: Arc<Daemon>,
-    control: Client,
-    data: Client,
+/// A daemon, with its control client and one of its data clients.
+pub(crate) struct Subject {
+    pub(crate) world: Arc<World>,
+    pub(crate) daemon: Arc<Daemon>,
+    pub(crate) control: Client,
+    pub(crate) data: Client,
 }
 
 impl Subject {
     async fn start(index: usize) -> Self {
-        let world = takeover::start(2, 8).await;
+        Self::of(takeover::start(2, 8).await, index)
+    }
+
+    pub(crate) fn of(world: Arc<World>, index: usize) -> Self {
         let (daemon, map) = (world.nodes()[index].daemon().expect("a running daemon"), world.map());
         let entry = map.daemon(&daemon.me.id).expect("a registered daemon");
         let client = |addr: &str| Client {
@@ -39,7 +42,7 @@ impl Subject {
     }
 
     /// Queues operations in `client` that take the OSDs `seconds`.
-    async fn backlog(&self, client: &Client, seconds: u32) {
+    pub(crate) async fn backlog(&self, client: &Client, seconds: u32) {
         const PER_SECOND: u32 = 20;
         self.world.rados.state().throttle(&client.addr, SECOND / PER_SECOND);
         for number in 0..seconds * PER_SECOND {
@@ -56,7 +59,7 @@ impl Subject {
     }
 
     /// The seconds until the instance is no longer up, or `None` if it stays up for `seconds`.
-    async fn down_within(&self, seconds: u32) -> Option<u64> {
+    pub(crate) async fn down_within(&self, seconds: u32) -> Option<u64> {
         let begun = Instant::now();
         while self.daemon.is_up(&self.world.map()) {
             if begun.elapsed() >= seconds * SECOND {

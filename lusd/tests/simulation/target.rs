@@ -457,7 +457,7 @@ impl Daemon {
             tokio::task::yield_now().await;
         }
         session.shard.unsubmitted.fetch_sub(1, SeqCst);
-        crate::crashes::reach(&self, crate::crashes::Call::Io, lu).await;
+        crate::crashes::reach(&self, &image.client, crate::crashes::Call::Io, lu).await;
         let outcome = match op {
             _ if unit.backend().is_none() => Err(Errno::EROFS),
             Op::Write { block, number, .. } => {

@@ -6,6 +6,7 @@ use std::time::Duration;
 use lus_map::change::lu::{self, AddLu};
 use lus_map::change::lun::{self, MapLun};
 use lus_map::change::{floating, target};
+use lus_map::crash::Evidence;
 use lus_map::{Backend, DaemonId, Iqn, Logins, LuId, Lun, LusMap};
 use lusd::process::RestartState;
 use tokio::time::{Instant, sleep};
@@ -77,6 +78,8 @@ pub(crate) struct Node {
     pub(crate) index: usize,
     pub(crate) ip: String,
     pub(crate) machine: Arc<Machine>,
+    /// The evidence of a hang, which the next instance commits.
+    pub(crate) saved_evidence: Mutex<Option<Evidence>>,
     current: Mutex<SiteState>,
     armed: Mutex<Vec<(Trigger, ProcessFault)>>,
     world: std::sync::Weak<World>,
@@ -202,6 +205,7 @@ impl World {
             index,
             ip: format!("10.0.0.{}", index + 1),
             machine: Arc::default(),
+            saved_evidence: Mutex::default(),
             current: Mutex::default(),
             armed: Mutex::default(),
             world: Arc::downgrade(self),

@@ -130,9 +130,9 @@ const RELEASE_EXAMPLES: &str = "Examples:\
 
 const RESUME_EXAMPLES: &str = "Examples:\
  \n    lus lu resume rbd/web1\
- \n\nA disk that crashes its owners is suspended, and `lus health detail` names the crash reports. The daemons retry it \
+ \n\nA disk that crashes or hangs its owners is suspended, and `lus health detail` names the crash reports. The daemons retry it \
  after ten minutes, then at growing intervals, and after an upgrade. This command retries it now. If the cause \
- remains, daemons crash until the disk is suspended again.";
+ remains, daemons fail until the disk is suspended again.";
 
 const REACQUIRE_EXAMPLES: &str = "Examples:\
  \n    lus lu reacquire rbd/web1\
@@ -203,7 +203,7 @@ const LS_EXAMPLES: &str = "OWNER is the daemon that is assigned to serve the dis
  \n    lost       the owner daemon has stopped serving the disk (after a restart, for example) and has yet to \
  reopen it\
  \n    down       the owner daemon is down\
- \n    suspended  the disk has crashed daemons; see lus lu resume\
+ \n    suspended  the disk has crashed or hung daemons; see lus lu resume\
  \n    unplaced   no daemon is available to serve the disk";
 
 const INFO_EXAMPLES: &str = "Examples:\
@@ -321,7 +321,7 @@ pub(crate) enum LuCommand {
         #[arg(value_name = "LU")]
         lu: LuName,
     },
-    /// Serve a logical unit that was suspended because it crashed daemons
+    /// Serve a logical unit that was suspended because it crashed or hung daemons
     #[command(after_long_help = RESUME_EXAMPLES)]
     Resume {
         /// Suspended logical unit

@@ -258,6 +258,25 @@ fn old_owner_of_a_suspended_lu_is_reported_and_may_stop_after_a_resume() {
 }
 
 #[test]
+fn health_tells_hangs_from_crashes() {
+    let mut site = Site::new(&["a"], 1);
+    for _ in 0..2 {
+        site.crash("a", |evidence| (evidence.is_hang, evidence.lus) = (true, vec![(0, Activity::Busy)]));
+    }
+    site.assert_health("2 hangs have no known cause");
+    site.assert_health("candidates: rbd/d0");
+    site.crash("a", |_| {});
+    site.assert_health("3 crashes and hangs have no known cause");
+}
+
+#[test]
+fn evidence_that_version_0_8_has_saved_is_a_crash() {
+    let saved = r#"{"fsid":1,"up_from":2,"version":"0.8.0","when":3,"report":null,"lu":4,"host":null,
+        "is_own_panic":false,"lus":[[4,"Busy"]],"batch":[],"is_trial":false}"#;
+    assert!(!serde_json::from_str::<Evidence>(saved).unwrap().is_hang);
+}
+
+#[test]
 fn each_new_version_is_tried_once() {
     let mut site = Site::new(&["a"], 1);
     site.crash_in_call("a");

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use anyhow::bail;
 use lus_map::change::daemon;
+use lus_map::crash::Evidence;
 use lus_map::{InstanceKey, LusMap};
 use lus_map_store::{LoginStore, MapStore};
 use tokio::sync::watch;
@@ -51,6 +52,12 @@ impl<F: FrontEnd> ControlPlane<F> {
             EndReason::Superseded { .. } => Err(reason.clone()),
             _ => Ok(()),
         }
+    }
+
+    /// After [`end`](Self::end), waits until a stuck thread has run again or is known to hang, and returns the evidence of
+    /// a hang. The caller adds the instance and the time. Returns at once if no thread is stuck.
+    pub async fn await_hang(&self) -> Option<Evidence> {
+        self.condition.await_hang().await
     }
 
     /// Hands over all LUs and floating portals, waits until hosts have moved their I/O to other paths, and asks them to

@@ -11,6 +11,7 @@ mod monitors;
 
 use std::convert::Infallible;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use lus_map::LusMap;
@@ -24,6 +25,7 @@ use super::register::EndReason;
 use super::rolling_restart::RollingRestart;
 use crate::owner::missing_caps::MissingCaps;
 use crate::rados::clients::DataClients;
+use crate::watchdog::Condition;
 
 /// Monitors are replaced one at a time, so a list of this age still has one that answers.
 const MONITOR_LIST_INTERVAL: Duration = Duration::from_secs(30);
@@ -44,6 +46,8 @@ pub struct Reconnector {
     pub missing_caps: Arc<MissingCaps>,
     /// Tells whether the daemon is isolated, and has its health checks.
     pub service: Arc<BlockService>,
+    /// Tells whether RADOS is silent.
+    pub condition: Arc<Condition>,
     /// Coordinates the restart with the other daemons.
     pub turn: RollingRestart,
     /// True if this instance has started by a restart in place.
@@ -61,6 +65,11 @@ impl Reconnector {
             reason = self.until_declared_down() => reason,
             never = self.follow_monitors() => match never {},
         }
+    }
+
+    /// Whether the daemon completes no I/O, so that a restart costs its hosts nothing.
+    fn is_out_of_service(&self) -> bool {
+        self.service.is_isolated() || self.condition.lacks_rados.load(Relaxed)
     }
 
     /// Keeps the list of monitors current for the clients that the daemon creates later.

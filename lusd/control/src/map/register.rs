@@ -266,9 +266,9 @@ pub enum EndReason {
     /// Caps for an image pool were granted, but apply only to new RADOS clients, so the daemon has to restart.
     #[error("caps for {0} were granted, and apply to new clients only")]
     PoolRegained(String),
-    /// A RADOS client for image I/O hung while opening an image.
-    #[error("RADOS client {0} is hung")]
-    Hung(lus_map::ClientAddr),
+    /// The named shard or RADOS client is stuck, and does not recover.
+    #[error("{0} is hung")]
+    Hung(String),
     /// The keyring has a new key. The monitors will reject the existing clients within hours.
     #[error("the key in the keyring has changed")]
     Rekeyed,

@@ -2,7 +2,8 @@
 //!
 //! All images of a client share its callback thread, so one image that blocks that thread stops the others. The
 //! watchdog then marks the images that the client was opening as suspect, and the LUs fail over. Without the mark, the
-//! image would hang the next daemon too.
+//! image would hang the next daemon too. That costs one restart, where the search of [`crashes`](crate::crashes) would
+//! need several, and another one for each retry.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -76,6 +77,7 @@ impl Task {
         match &held {
             Ok(_) => {
                 info!("the image opened normally in a client of its own");
+                shared.clients.set_opened(&lu.id);
                 let (store, id) = (shared.store.clone(), lu.id);
                 tokio::spawn(async move {
                     if let Err(error) =

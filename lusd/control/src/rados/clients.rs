@@ -4,7 +4,7 @@
 //!
 //! Invariant: a client's address is recorded in the map before the client opens any image read-write.
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -108,7 +108,9 @@ pub struct DataClients {
     /// The counterpart of each slot for large images, connected on demand.
     large_slots: Vec<OnceCell<Arc<Slot>>>,
     large: Mutex<HashSet<LuId>>,
-    dedicated: Mutex<HashMap<LuId, Arc<Slot>>>,
+    dedicated: Mutex<BTreeMap<LuId, Arc<Slot>>>,
+    /// The LUs whose images have opened in their dedicated clients.
+    opened: Mutex<HashSet<LuId>>,
     /// The LUs whose images librbd is opening or locking, with the client and the time of the call.
     opening: Mutex<HashMap<LuId, (ClientAddr, Instant)>>,
     /// The shared clients that were reported as blocklisted and await their replacement.
@@ -160,6 +162,7 @@ impl DataClients {
             large_slots,
             large: Mutex::default(),
             dedicated: Mutex::default(),
+            opened: Mutex::default(),
             opening: Mutex::default(),
             fenced: Mutex::default(),
             fence_reported: Notify::new(),
@@ -194,20 +197,33 @@ impl DataClients {
 
     /// Whether `addr` is one of the current clients for large images.
     pub fn is_for_large_images(&self, addr: &ClientAddr) -> bool {
-        self.large_slots.iter().filter_map(OnceCell::get).any(|slot| slot.lock().addr() == addr)
+        let dedicated = locked(&self.dedicated).clone();
+        let dedicated =
+            dedicated.iter().filter(|(lu, _)| locked(&self.large).contains(lu)).map(|(_, slot)| slot);
+        self.large_slots
+            .iter()
+            .filter_map(OnceCell::get)
+            .chain(dedicated)
+            .any(|slot| slot.lock().addr() == addr)
     }
 
-    /// Gives `lu` a dedicated RADOS client until the daemon restarts, unless it has one. The watchdog does not check
-    /// that client for hangs.
+    /// Gives `lu` a dedicated RADOS client until the daemon restarts, unless it has one. The watchdog ignores that
+    /// client until [`set_opened`](Self::set_opened).
     ///
     /// # Errors
     /// [`ClientError`].
     pub async fn dedicate(&self, lu: &LuId) -> Result<(), ClientError> {
+        locked(&self.opened).remove(lu);
         if !self.has_dedicated(lu) {
             let slot = Slot::new(self.connect().await?);
             locked(&self.dedicated).insert(*lu, slot);
         }
         Ok(())
+    }
+
+    /// Notes that the image of `lu` has opened in its dedicated client, so that a later hang is no longer expected.
+    pub fn set_opened(&self, lu: &LuId) {
+        locked(&self.opened).insert(*lu);
     }
 
     /// Whether `lu` has a RADOS client that it shares with no other LU.
@@ -260,6 +276,13 @@ impl DataClients {
     /// Returns the RADOS clients that LUs currently share. Clients dedicated to a single LU are not included.
     pub fn current(&self) -> Vec<DataClient> {
         self.shared_slots().into_iter().map(|slot| slot.current()).collect()
+    }
+
+    /// Returns the RADOS clients that must not hang: the shared ones, and the dedicated ones whose images have opened.
+    pub fn watched(&self) -> Vec<DataClient> {
+        let dedicated = locked(&self.dedicated).clone();
+        let opened = dedicated.iter().filter(|(lu, _)| locked(&self.opened).contains(lu));
+        self.current().into_iter().chain(opened.map(|(_, slot)| slot.current())).collect()
     }
 
     /// Replaces the RADOS client of `lu`, whose address is `dead`: connects a new client, records it in the map, and

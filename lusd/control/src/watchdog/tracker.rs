@@ -10,7 +10,8 @@
 //! | [`BACKLOG_TIMEOUT`] | the ping | everything else |
 //!
 //! The first two exclude the time in which the process [waited for a CPU](super::cpu_waits). Once a component is
-//! stuck, only progress ends that finding.
+//! stuck, only progress ends that finding. Only the first time applies to the control client, whose lack of replies the
+//! leader judges.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -25,6 +26,9 @@ pub(super) const LARGE_CLIENT_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long a data client whose callbacks run may go without a reply from any OSD. Replies to librbd's own requests,
 /// such as those that renew the watches of a thousand images, cannot be observed.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long a stuck data client may go without a reply of its own. TCP's backoff can keep a working connection silent
+/// for about this long.
+const DEAD_TIMEOUT: Duration = Duration::from_secs(120);
 /// How often the watchdog pings each I/O thread and RADOS client.
 pub(super) const PING_INTERVAL: Duration = Duration::from_secs(1);
 /// If more than this time passes between two watchdog checks, the watchdog itself was stalled.
@@ -68,13 +72,17 @@ struct Outstanding {
     ran: Instant,
     /// The start of the time in which no OSD was seen to reply to the component.
     replied: Instant,
+    /// Like `ran`, but without the allowance for waits for a CPU.
+    last_ran: Instant,
+    /// The start of the time in which the component was stuck and got no reply of its own, although the control client did.
+    unanswered: Instant,
     /// True if the last check found the component stuck.
     is_stuck: bool,
 }
 
 impl Outstanding {
     fn new(now: Instant) -> Self {
-        Self { asked: now, ran: now, replied: now, is_stuck: false }
+        Self { asked: now, ran: now, replied: now, last_ran: now, unanswered: now, is_stuck: false }
     }
 }
 
@@ -108,9 +116,13 @@ impl PingState {
         }
     }
 
+    fn has_stalled(&self, now: Instant) -> bool {
+        self.ping.is_some_and(|ping| now >= ping.ran + self.timeout.unwrap_or(PING_TIMEOUT))
+    }
+
     fn has_timed_out(&self, now: Instant) -> bool {
         self.ping.is_some_and(|ping| {
-            now >= ping.ran + self.timeout.unwrap_or(PING_TIMEOUT)
+            self.has_stalled(now)
                 || now >= ping.replied + REPLY_TIMEOUT
                 || now >= ping.asked + BACKLOG_TIMEOUT
         })
@@ -120,7 +132,7 @@ impl PingState {
 /// The reason why a daemon resets its sessions and refuses logins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Isolation {
-    /// Neither monitors nor OSDs have responded for `PING_TIMEOUT`.
+    /// Neither monitors nor OSDs respond, and another daemon may have taken over.
     RadosSilent,
     /// The OSDs have not responded for `PING_TIMEOUT`, but respond to another daemon.
     OsdsSilent,
@@ -132,7 +144,7 @@ impl std::fmt::Display for Isolation {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let seconds = PING_TIMEOUT.as_secs();
         match self {
-            Self::RadosSilent => write!(f, "no answer from RADOS for {seconds} s"),
+            Self::RadosSilent => f.write_str("no answer from RADOS, and another daemon may have taken over"),
             Self::OsdsSilent => {
                 write!(f, "no answer from the OSDs for {seconds} s, which answer another daemon")
             }
@@ -146,7 +158,7 @@ impl std::fmt::Display for Isolation {
 pub(super) struct Findings {
     /// An I/O thread or RADOS client that has stopped answering pings, if any.
     pub(super) stuck: Option<Component>,
-    /// Set if the daemon must not serve.
+    /// Set if the daemon must not serve. The watchdog decides that, because it depends on the other daemons.
     pub(super) isolation: Option<Isolation>,
     /// True if RADOS has been completely unresponsive for `CUT_THRESHOLD`.
     pub(super) cut: bool,
@@ -226,7 +238,7 @@ impl PingTracker {
         let Some(pulse) = self.pulses.get_mut(who) else { return };
         pulse.pings_callbacks = false;
         if let Some(ping) = &mut pulse.ping {
-            ping.ran = now;
+            (ping.ran, ping.last_ran) = (now, now);
         }
     }
 
@@ -238,14 +250,14 @@ impl PingTracker {
         }
         (self.heard, self.osd_heard) = (now, now);
         if let Some(ping) = &mut pulse.ping {
-            (ping.ran, ping.replied) = (now, now);
+            *ping = Outstanding { asked: ping.asked, is_stuck: ping.is_stuck, ..Outstanding::new(now) };
         }
         true
     }
 
-    /// Whether a shard or a data client has left its ping unanswered for [`PING_INTERVAL`].
+    /// Whether a shard or a RADOS client has left its ping unanswered for [`PING_INTERVAL`].
     pub(super) fn has_late_ping(&self, now: Instant) -> bool {
-        let can_be_stuck = |who: &&Component| matches!(who, Component::Shard(_) | Component::Data(_));
+        let can_be_stuck = |who: &&Component| **who != Component::Monitors;
         self.pulses.keys().filter(can_be_stuck).any(|who| self.waiting(who, now) >= PING_INTERVAL)
     }
 
@@ -261,6 +273,29 @@ impl PingTracker {
         self.pulses.get(who).and_then(|pulse| pulse.ping).map_or(Duration::ZERO, |ping| now - ping.asked)
     }
 
+    /// How long the thread of `who` may not run before `who` is stuck.
+    pub(super) fn timeout(&self, who: &Component) -> Duration {
+        self.pulses.get(who).and_then(|pulse| pulse.timeout).unwrap_or(PING_TIMEOUT)
+    }
+
+    /// If `who` has an outstanding ping, returns a time at which its thread still ran.
+    pub(super) fn last_ran(&self, who: &Component) -> Option<Instant> {
+        let last_ran = self.pulses.get(who)?.ping?.last_ran;
+        // The thread answered the previous ping.
+        Some(last_ran.checked_sub(PING_INTERVAL).unwrap_or(last_ran))
+    }
+
+    /// Whether `who` is a data client that only a restart can revive.
+    pub(super) fn is_dead(&self, who: &Component, now: Instant) -> bool {
+        let ping = self.pulses.get(who).and_then(|pulse| pulse.ping);
+        matches!(who, Component::Data(_)) && ping.is_some_and(|ping| now >= ping.unanswered + DEAD_TIMEOUT)
+    }
+
+    /// How long no monitor and no OSD has responded.
+    pub(super) fn rados_silence(&self, now: Instant) -> Duration {
+        now.saturating_duration_since(self.heard)
+    }
+
     /// If no OSD has responded for [`PING_TIMEOUT`] since a ping, returns the first `PING_TIMEOUT` of that silence.
     pub(super) fn osd_silence(&self, now: Instant) -> Option<RangeInclusive<Instant>> {
         let start = self.pulses.get(&Component::Control)?.ping?.asked.max(self.osd_heard);
@@ -270,7 +305,8 @@ impl PingTracker {
     /// Checks the ping timeouts at `now`. A change in `completions`, the count of completed initiator I/O, shows that
     /// RADOS is responding.
     pub(super) fn check(&mut self, now: Instant, completions: u64) -> Findings {
-        if now.saturating_duration_since(self.last) > GAP {
+        let has_paused = now.saturating_duration_since(self.last) > GAP;
+        if has_paused {
             (self.heard, self.prompt) = (now, None);
             for pulse in self.pulses.values_mut() {
                 pulse.restart(now);
@@ -285,25 +321,26 @@ impl PingTracker {
             }
         }
         let control = self.pulses.get(&Component::Control).and_then(|pulse| pulse.answered);
-        // If the control client got a response to a later ping, RADOS is healthy and only this data client is stuck.
-        let alone = |pulse: &PingState| match (pulse.ping, control) {
-            (Some(ping), Some(answered)) => answered > ping.asked,
-            _ => false,
-        };
+        let data = self.pulses.iter().filter(|(who, _)| matches!(who, Component::Data(_)));
+        let data = data.filter_map(|(_, pulse)| pulse.answered).max();
+        let is_rados_prompt = !has_paused && self.waiting(&Component::Control, now) < PING_TIMEOUT;
         for (who, pulse) in &mut self.pulses {
+            let Some(ping) = pulse.ping else { continue };
+            // If another client got a response to a later ping, RADOS is healthy and only this client is stuck.
             let is_stuck = match who {
                 Component::Shard(_) => pulse.has_timed_out(now),
-                Component::Data(_) => pulse.has_timed_out(now) && alone(pulse),
-                Component::Control | Component::Monitors => false,
+                Component::Data(_) => pulse.has_timed_out(now) && control > Some(ping.asked),
+                Component::Control => pulse.has_stalled(now) && data > Some(ping.asked),
+                Component::Monitors => false,
             };
-            pulse.ping = pulse.ping.map(|ping| Outstanding { is_stuck, ..ping });
+            let unanswered = if is_stuck && is_rados_prompt { ping.unanswered } else { now };
+            pulse.ping = Some(Outstanding { is_stuck, unanswered, ..ping });
         }
         let stuck = self.pulses.iter().find(|(_, pulse)| pulse.ping.is_some_and(|ping| ping.is_stuck));
         Findings {
             stuck: stuck.map(|(who, _)| who.clone()),
-            isolation: (now.saturating_duration_since(self.heard) >= PING_TIMEOUT)
-                .then_some(Isolation::RadosSilent),
-            cut: now.saturating_duration_since(self.heard) >= CUT_THRESHOLD,
+            isolation: None,
+            cut: self.rados_silence(now) >= CUT_THRESHOLD,
         }
     }
 }

@@ -29,7 +29,7 @@ pub(super) fn step(
     }
     if map.is_suspension_enforced(&lu.id) {
         return Some(format!(
-            "it has crashed daemons; to have it served again: {}",
+            "it has crashed or hung daemons; to have it served again: {}",
             command!("lus lu resume {}", lu.name())
         ));
     }

@@ -18,7 +18,7 @@ impl Reconnector {
             let map = self.read_with_new_client(&DECLARED_DOWN).await?;
             end_reason(&map, map_created, &self.turn.me)
         };
-        probe_while_silent(|| self.service.is_isolated(), || self.turn.store.latest(), probe).await
+        probe_while_silent(|| self.is_out_of_service(), || self.turn.store.latest(), probe).await
     }
 }
 

@@ -12,7 +12,7 @@ use super::Reconnector;
 use super::causes::MONITORS;
 use crate::map::register::EndReason;
 
-/// How long new clients must succeed before an isolated daemon restarts. After an outage, librados takes up to 30 s to
+/// How long new clients must succeed before a daemon that is out of service restarts. After an outage, librados takes up to 30 s to
 /// try the monitors again.
 const ISOLATED_GRACE: Duration = Duration::from_secs(35);
 /// The grace period of a daemon that still serves hosts. librados takes another 30 s to leave a monitor that hangs.
@@ -21,7 +21,7 @@ const SERVING_GRACE: Duration = Duration::from_secs(90);
 impl Reconnector {
     /// Resolves when only a restart can reconnect the daemon.
     pub(super) async fn until_monitors_are_lost(&self) -> EndReason {
-        let is_isolated = || self.service.is_isolated();
+        let is_isolated = || self.is_out_of_service();
         loop {
             until_disconnected(|| self.ask_monitors(), || self.new_client_works(), is_isolated).await;
             warn!("the monitors answer new RADOS clients, but not those of this daemon: it has to restart");
