@@ -252,12 +252,13 @@ impl Shared {
         let row = find(name)?;
         match row.name {
             options::LOG => self.set_log(row, value)?,
-            options::NATIVE_IO | options::NATIVE_PATHS => {
+            options::NATIVE_IO | options::NATIVE_PATHS | options::FULL_POOL_WAIT => {
                 let serving = self.serving()?;
                 let mut config = lock(&self.config);
                 config.record_override(row, value).map_err(|error| invalid(error.to_string()))?;
                 serving.native.set_enabled(config.native_reads);
                 serving.native.set_paths(config.native_paths());
+                serving.service.block.full_pool_wait.set(config.limits.full_pool_wait);
             }
             name => {
                 let text = format!(

@@ -361,8 +361,12 @@ async fn register(
     // Each tick pings the watch of every open image. Unlike the map's watch, those last for 30 s by default.
     let options =
         options.for_images().tuned(config.data_client_threads).option("objecter_tick_interval", "3");
-    let rados: Arc<dyn Rados> =
-        Arc::new(Ceph { options, native: native.clone(), health_checks: health_checks.clone() });
+    let rados: Arc<dyn Rados> = Arc::new(Ceph {
+        options,
+        native: native.clone(),
+        health_checks: health_checks.clone(),
+        full_pool_wait: service.block.full_pool_wait.clone(),
+    });
     let clients = connect_clients(&rados, config.data_clients).await?;
     let ceph = control.address().to_string().parse().ok().and_then(|client| portals::ip_of(&client));
     let finder = PortalFinder {

@@ -421,6 +421,7 @@ impl Config {
     pub fn record_override(&mut self, option: &OptionSpec, text: &str) -> Result<(), ConfigError> {
         self.settings.put(option.name, text.to_owned(), Source::AdminSocket)?;
         self.native_reads = self.settings.text(options::NATIVE_IO) == options::NATIVE_READS;
+        self.limits.full_pool_wait = self.settings.time(options::FULL_POOL_WAIT);
         Ok(())
     }
 
@@ -541,6 +542,7 @@ impl Config {
             ..lusd_iscsi::Config::default()
         };
         self.limits = Limits {
+            full_pool_wait: s.time(options::FULL_POOL_WAIT),
             buffers: BufferLimits {
                 total: s.number("lus_data_memory"),
                 connection: s.number("lus_connection_memory"),

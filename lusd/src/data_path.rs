@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use lusd_block::full_pool;
 use lusd_block::service::BlockService;
 use lusd_block::stale::limits::STALL_BOUND;
 use lusd_common::health::HealthChecks;
@@ -17,6 +18,8 @@ pub struct Limits {
     /// A write is not submitted to storage if its initiator was last heard from longer ago than this, because the
     /// initiator may have retried it on another path. Only tests use another value than [`STALL_BOUND`].
     pub stall_bound: Duration,
+    /// How long changes wait while their pool is full. [`Duration::MAX`] stands for no limit.
+    pub full_pool_wait: Duration,
     /// Limits of the memory for command data.
     pub buffers: BufferLimits,
     /// Limits of the iSCSI front end.
@@ -29,6 +32,7 @@ impl Default for Limits {
     fn default() -> Self {
         Self {
             stall_bound: STALL_BOUND,
+            full_pool_wait: full_pool::DEFAULT_WAIT,
             buffers: BufferLimits::default(),
             iscsi: IscsiLimits::default(),
             nvme: NvmeLimits::default(),
@@ -82,6 +86,7 @@ impl DataPath {
     pub fn with_health_checks(limits: Limits, shards: usize, health_checks: Arc<HealthChecks>) -> Self {
         let sessions = Arc::<Sessions>::default();
         let block = BlockService::new(shards, limits.stall_bound, health_checks, sessions.clone());
+        block.full_pool_wait.set(limits.full_pool_wait);
         let tasks = TaskService::new(block.clone(), sessions, limits.buffers, open_peer_session);
         let iscsi = IscsiService::new(tasks.clone(), limits.iscsi);
         let nvme = NvmeService::new(tasks.clone(), limits.nvme);

@@ -9,6 +9,7 @@ use std::any::Any;
 use std::future::ready;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use lusd_completion::{Errno, Mapped};
@@ -114,6 +115,16 @@ pub trait Backend: Any + Send + Sync {
     /// Whether reads allocate a buffer. If so, the task layer reserves buffer space before it submits a read.
     fn read_needs_buffer(&self) -> bool {
         true
+    }
+
+    /// Whether changes can fail with [`BackendError::NoSpace`]. If so, the data of a write is kept for another attempt.
+    fn can_fill(&self) -> bool {
+        false
+    }
+
+    /// Returns how long the back end has been full, if it is. A write is then refused before any of it is stored.
+    fn full_for(&self) -> Option<Duration> {
+        None
     }
 
     /// Announces a change that is submitted later. Snapshots that begin later wait until the result is dropped.

@@ -16,7 +16,7 @@ use std::fmt::Debug;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use lusd_common::backoff::Backoff;
@@ -31,6 +31,7 @@ pub use self::chunks::{CHUNK_BYTES_MAX, CHUNK_BYTES_MIN};
 use self::chunks::{chunks, writes};
 use crate::backend::{BackendError, Primitive};
 use crate::barrier::{Arrival, Denial, may_start};
+use crate::full_pool::FullPoolWait;
 use crate::gate::stall::StallDetector;
 use crate::gate::{EnterError, Permit};
 use crate::job::{Failure, Steps, leave};
@@ -59,6 +60,8 @@ pub enum StepOutcome {
     Done(Bytes),
     /// The step must be retried, for as long as the initiator keeps waiting.
     Retry,
+    /// The pool of an LU of this daemon has no room for the step.
+    NoRoom,
     /// The step was not started: the chosen daemon does not serve the LU, or no owner was found.
     NotServed,
 }
@@ -111,6 +114,8 @@ pub struct CopyJob<'a> {
     pub shard: usize,
     /// Detects stalled I/O threads, and tracks whether the daemon is isolated (barred from submitting any I/O).
     pub stall_detector: &'a StallDetector,
+    /// How long a write waits while its pool is full.
+    pub full_pool_wait: &'a FullPoolWait,
     /// The LU to which the command was sent.
     pub unit: &'a Arc<Unit>,
     /// The route to that LU after it has moved. `None` if forwarding is unavailable.
@@ -185,6 +190,7 @@ impl CopyJob<'_> {
     /// daemons, waits for its next owner.
     async fn step(&self, target: &CopyTarget, range: Range, op: Primitive) -> Result<Bytes, Failure> {
         let (mut lost, mut backoff) = (None, BACKOFF);
+        let mut first_refusal = None;
         loop {
             self.wait_for_initiator().await?;
             let begun = clock::now();
@@ -205,6 +211,10 @@ impl CopyJob<'_> {
             match outcome {
                 StepOutcome::Done(data) => return Ok(data),
                 StepOutcome::Retry => lost = None,
+                StepOutcome::NoRoom => {
+                    lost = None;
+                    self.wait_for_room(&target.unit, *first_refusal.get_or_insert_with(clock::now)).await?;
+                }
                 StepOutcome::NotServed => {
                     let since = *lost.get_or_insert(begun);
                     if target.remote.is_none() || clock::since(since) > OWNER_TIMEOUT {
@@ -266,7 +276,27 @@ impl CopyJob<'_> {
         let _listed = admitted.modifies().then(|| (self.list_write)(unit, range));
         let result = self.steps.perform(unit, permit.epoch(), op).await;
         leave(unit, permit, result.as_ref().err().copied())?;
-        result.map(StepOutcome::Done).map_err(|error| Failure::Check(aborted(error)))
+        match result {
+            Ok(data) => Ok(StepOutcome::Done(data)),
+            Err(BackendError::NoSpace) => Ok(StepOutcome::NoRoom),
+            Err(error) => Err(Failure::Check(aborted(error))),
+        }
+    }
+
+    /// Waits outside the gate until the pool of `unit` has room, or the LU has left this daemon. A step was first refused
+    /// at `since`.
+    async fn wait_for_room(&self, unit: &Unit, since: Instant) -> Result<(), Failure> {
+        loop {
+            self.check_not_aborted()?;
+            let full_for = unit.full_for();
+            if self.full_pool_wait.is_over(clock::since(since).max(full_for.unwrap_or_default())) {
+                return Err(Failure::Check(aborted(BackendError::NoSpace)));
+            }
+            if full_for.is_none() {
+                return Ok(());
+            }
+            tokio::time::sleep(HELD_RETRY).await;
+        }
     }
 
     /// Pays for one chunk from the host's share of the LU's QoS limits.

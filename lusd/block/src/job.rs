@@ -133,6 +133,8 @@ impl Steps {
 pub enum Failure {
     /// A backend step failed.
     Backend(BackendError),
+    /// The pool is full, and the job has submitted no change.
+    NoRoom,
     /// A comparison failed. Contains the offset of the first differing byte.
     Miscompare(u64),
     /// The task became too old to submit (see `STALL_BOUND`), so the initiator may have timed it out. No data was or
@@ -234,6 +236,9 @@ impl Job<'_> {
 
     async fn write(&self, offset: u64, data: Bytes) -> Result<Bytes, Failure> {
         self.check()?;
+        if self.unit.full_for().is_some() {
+            return Err(Failure::NoRoom);
+        }
         Ok(self.steps.perform(self.unit, self.epoch, Primitive::Write { offset, data }).await?)
     }
 

@@ -15,6 +15,7 @@ pub mod cancel;
 pub mod copy;
 pub mod erase;
 pub mod forward_progress;
+pub mod full_pool;
 pub mod gate;
 pub mod job;
 pub mod lu;

@@ -60,6 +60,8 @@ pub struct Unit {
     throttle: ArcSwapOption<Throttle>,
     /// See [`Unit::detects_zeroes`].
     detects_zeroes: AtomicBool,
+    /// See [`Unit::writes_wait_for_room`].
+    writes_wait_for_room: AtomicBool,
     /// See [`Unit::is_out_of_service`].
     is_out_of_service: AtomicBool,
     /// The TAS bit of the Control mode page at the time when tasks were last aborted.
@@ -105,6 +107,7 @@ impl Unit {
             is_limited: AtomicBool::new(false),
             throttle: ArcSwapOption::empty(),
             detects_zeroes: AtomicBool::new(false),
+            writes_wait_for_room: AtomicBool::new(false),
             barriers: BarrierLog::default(),
             is_out_of_service: AtomicBool::new(false),
             tas_at_abort: AtomicBool::new(true),
@@ -174,6 +177,32 @@ impl Unit {
     #[inline]
     pub fn backend(&self) -> Guard<Option<SharedBackend>> {
         self.backend.load()
+    }
+
+    /// Returns how long the LU's pool has been full, if it is and this daemon serves the LU.
+    pub fn full_for(&self) -> Option<Duration> {
+        self.backend().as_ref()?.full_for()
+    }
+
+    /// Records that a change has found no room, and whether it `waits` or fails.
+    pub fn note_lack_of_room(&self, waits: bool) {
+        self.writes_wait_for_room.store(waits, SeqCst);
+    }
+
+    /// Returns true if the pool is full, and the last change that found no room has begun to wait. Costs one atomic load
+    /// otherwise.
+    #[inline]
+    pub fn writes_wait_for_room(&self) -> bool {
+        self.writes_wait_for_room.load(SeqCst) && self.is_still_full()
+    }
+
+    #[cold]
+    fn is_still_full(&self) -> bool {
+        let is_full = self.full_for().is_some();
+        if !is_full {
+            self.writes_wait_for_room.store(false, SeqCst);
+        }
+        is_full
     }
 
     /// Makes snapshots wait for a change that the back end does not have yet, until the result is dropped.

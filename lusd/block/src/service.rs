@@ -8,6 +8,7 @@ use lusd_common::health::HealthChecks;
 use tokio::sync::mpsc::{Sender, WeakSender};
 use tracing::warn;
 
+use crate::full_pool::FullPoolWait;
 use crate::gate::stall::StallDetector;
 use crate::lu::Unit;
 use crate::shard::Incoming;
@@ -54,6 +55,8 @@ pub struct BlockService {
     pub shards: usize,
     /// The age from which a change is late. Only tests use another value than [`STALL_BOUND`].
     pub stall_bound: Duration,
+    /// How long changes wait while their pool is full.
+    pub full_pool_wait: FullPoolWait,
     /// The connections that run on the shards.
     pub connections: Arc<dyn Connections>,
     /// The health warnings and errors that this daemon currently reports.
@@ -84,6 +87,7 @@ impl BlockService {
         Arc::new(Self {
             shards,
             stall_bound,
+            full_pool_wait: FullPoolWait::default(),
             connections,
             health_checks,
             stall_detector: StallDetector::new(shards),

@@ -10,7 +10,7 @@ use lusd_scsi::{BlockOp, Comparand};
 use smallvec::{SmallVec, smallvec};
 
 use self::deallocate::Deallocation;
-use crate::backend::Primitive;
+use crate::backend::{Backend, Primitive};
 use crate::barrier::Arrival;
 use crate::lu::Unit;
 use crate::memory::Charge;
@@ -99,10 +99,10 @@ pub struct RequestRef<'a> {
 }
 
 impl RequestRef<'_> {
-    /// Fast path for a plain read or write: returns its single backend operation and moves the data out of the task.
-    /// Returns `None` for other operations, and for a write in which `unit` detects zeroes.
+    /// Fast path for a plain read or write: returns its single backend operation. The data moves out of the task, unless
+    /// the back end can fill. Returns `None` for other operations, and for a write in which `unit` detects zeroes.
     #[inline]
-    pub(crate) fn take_single(&mut self, unit: &Unit) -> Option<Primitive> {
+    pub(crate) fn take_single(&mut self, unit: &Unit, backend: &dyn Backend) -> Option<Primitive> {
         match *self.op {
             BlockOp::Read(range) => Some(read(range.offset, range.len)),
             BlockOp::Write { .. }
@@ -113,7 +113,8 @@ impl RequestRef<'_> {
                 None
             }
             BlockOp::Write { range, .. } => {
-                Some(Primitive::Write { offset: range.offset, data: std::mem::take(self.data) })
+                let data = if backend.can_fill() { self.data.clone() } else { std::mem::take(self.data) };
+                Some(Primitive::Write { offset: range.offset, data })
             }
             _ => None,
         }
@@ -174,9 +175,9 @@ impl Work {
     }
 
     /// Starts an operation other than a plain read or write: returns the first backend operations to submit, and the
-    /// action that follows them. Moves the data out of `self`.
-    pub fn first(&mut self) -> (Parts, Continuation) {
-        let data = std::mem::take(&mut self.data);
+    /// action that follows them.
+    pub fn first(&self) -> (Parts, Continuation) {
+        let data = self.data.clone();
         match self.op {
             BlockOp::WriteVerify { range, compare } => {
                 let expected = compare.then(|| data.clone());
@@ -286,7 +287,7 @@ mod tests {
 
     use super::*;
 
-    fn steps(mut work: Work, read: &[u8]) -> (Vec<Primitive>, Option<u64>) {
+    fn steps(work: Work, read: &[u8]) -> (Vec<Primitive>, Option<u64>) {
         let (mut parts, mut then) = work.first();
         let mut all = Vec::new();
         loop {

@@ -45,8 +45,8 @@ struct State {
     is_asked: AtomicBool,
     asked: Notify,
     results: watch::Sender<Results>,
-    /// Changes only with `is_full`, so that waiters for a full pool do not wake for each probe.
-    transitions: watch::Sender<()>,
+    /// The time at which the pool was found full, while it is. Waiters for a full pool thus do not wake for each probe.
+    transitions: watch::Sender<Option<Instant>>,
 }
 
 /// Probes one pool until it is dropped.
@@ -104,6 +104,11 @@ impl PoolSpace {
             asked.notify_one();
         }
         is_full.load(Relaxed)
+    }
+
+    /// Returns how long the probes have found the pool full without a break. That is zero if it has room.
+    pub fn full_for(&self) -> Duration {
+        self.state.transitions.borrow().map_or(Duration::ZERO, |since| since.elapsed())
     }
 
     /// Like [`Self::is_full`], for a command.
@@ -212,7 +217,7 @@ impl State {
             }
         });
         if was_full != is_full {
-            self.transitions.send_replace(());
+            self.transitions.send_replace(is_full.then(Instant::now));
         }
     }
 }
@@ -254,6 +259,17 @@ mod tests {
         let (space, _) = pool(|object, second| (object % 8 < 6).then_some((20..22).contains(&second)));
         let refused = refusals(&space, 30).await;
         assert!((2000..=2011).contains(&refused[0]) && (189..=211).contains(&refused.len()), "{refused:?}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn each_full_period_is_timed_from_its_start() {
+        let (space, _) = pool(|_, second| Some(second != 10));
+        let mut seconds = Vec::new();
+        for millis in [9_500, 1_000, 10_000] {
+            sleep(Duration::from_millis(millis)).await;
+            seconds.push(space.full_for().as_secs());
+        }
+        assert_eq!(seconds, [9, 0, 9]);
     }
 
     #[tokio::test(start_paused = true)]

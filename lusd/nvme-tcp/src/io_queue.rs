@@ -193,12 +193,13 @@ impl IoQueue {
         let (busy, idle): (Vec<_>, Vec<_>) =
             luns.into_iter().flatten().partition(|(lun, _)| busy_ids.contains(&u32::from(lun.number())));
         // The commands of a responsive LU of this daemon wait for its gate, for QoS quota or for a ping.
-        let may_be_stuck = busy
-            .iter()
-            .any(|(_, unit)| unit.slow_ops.is_unresponsive() || unit.scsi.access() != AccessState::Serving);
+        let is_stalled =
+            |unit: &lusd_block::lu::Unit| unit.slow_ops.is_unresponsive() || unit.writes_wait_for_room();
+        let may_be_stuck =
+            busy.iter().any(|(_, unit)| is_stalled(unit) || unit.scsi.access() != AccessState::Serving);
         may_be_stuck
             && !idle.is_empty()
-            && (now >= since + FULL_TIMEOUT || busy.iter().all(|(_, unit)| unit.slow_ops.is_unresponsive()))
+            && (now >= since + FULL_TIMEOUT || busy.iter().all(|(_, unit)| is_stalled(unit)))
     }
 
     /// Protects the controller's other namespaces. Aborts the tasks that have reached [`COMMAND_TIMEOUT`], because the host

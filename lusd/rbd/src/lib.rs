@@ -23,6 +23,7 @@ mod write;
 mod write_tracker;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use lusd_block::backend::{
@@ -196,6 +197,14 @@ impl Backend for RbdBackend {
                 })
             }
         }
+    }
+
+    fn can_fill(&self) -> bool {
+        true
+    }
+
+    fn full_for(&self) -> Option<Duration> {
+        self.open.space.full_for()
     }
 
     fn prepare_write(&self) -> Option<Preparation> {

@@ -12,9 +12,11 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use lus_map::{Code, HealthSubject};
+use lusd_block::full_pool::FullPoolWait;
 use lusd_ceph::{Errno, Features, Image, ImageHeader, Pool, PoolSpace, ProbeMark, Result};
 use lusd_common::health::HealthChecks;
 use tokio::sync::{Mutex, Notify};
+use tokio::time::Instant;
 use tracing::{info, warn};
 
 /// How long the health check of a full pool outlasts its last probe, as when the pool's last disk has moved away.
@@ -32,12 +34,13 @@ pub(crate) fn is_no_space(errno: Errno) -> bool {
 pub struct PoolSpaces {
     pools: Mutex<HashMap<i64, Weak<PoolSpace>>>,
     health_checks: Arc<HealthChecks>,
+    wait: FullPoolWait,
 }
 
 impl PoolSpaces {
-    /// Creates a table that reports full pools to `health_checks`.
-    pub fn new(health_checks: Arc<HealthChecks>) -> Self {
-        Self { pools: Mutex::default(), health_checks }
+    /// Creates a table that reports full pools to `health_checks`, and says whether their writes still `wait`.
+    pub fn new(health_checks: Arc<HealthChecks>, wait: FullPoolWait) -> Self {
+        Self { pools: Mutex::default(), health_checks, wait }
     }
 
     /// Follows the pools of the image with this header, which is in `pool`.
@@ -75,20 +78,20 @@ impl PoolSpaces {
     }
 
     fn reporter(&self, pool: String) -> impl FnMut(Option<bool>) + Send + use<> {
-        let (health_checks, mut was_full, mut was_silent) = (self.health_checks.clone(), false, false);
+        let (health_checks, wait) = (self.health_checks.clone(), self.wait.clone());
         let about = HealthSubject::Named(format!("pool '{pool}'"));
-        let text = format!(
-            "pool '{pool}' is full, so writes to its disks fail; for the OSD or the quota, see: ceph health detail"
-        );
+        let mut full_since = None::<Instant>;
+        let mut was_silent = false;
+        let mut logged = String::new();
         move |result: Option<bool>| {
             let Some(is_full) = result else {
-                let effect = if was_full {
-                    "writes to its disks still fail as in a full pool"
-                } else {
-                    "writes would not stop if it filled up"
+                let effect = match full_since {
+                    Some(since) => format!("it still counts as full, and {}", effect(&wait, since.elapsed())),
+                    None => "writes would not stop if it filled up".to_owned(),
                 };
                 let text = format!("pool '{pool}' does not answer, so {effect}; see: ceph health detail");
                 if health_checks.raise_for(HEALTH_EXPIRY, Code::PoolSilent, about.clone(), text) {
+                    let was_full = full_since.is_some();
                     warn!(pool, was_full, "probes for a full pool hang; keeping their last result");
                 }
                 was_silent = true;
@@ -97,13 +100,35 @@ impl PoolSpaces {
             if std::mem::take(&mut was_silent) {
                 health_checks.clear(Code::PoolSilent, &about);
             }
-            if is_full && health_checks.raise_for(HEALTH_EXPIRY, Code::PoolFull, about.clone(), &text) {
-                warn!(pool, "pool is full; refusing writes");
-            } else if !is_full && was_full && health_checks.clear(Code::PoolFull, &about) {
-                info!(pool, "pool has room again; accepting writes");
+            if is_full {
+                let effect = effect(&wait, full_since.get_or_insert_with(Instant::now).elapsed());
+                let text = format!(
+                    "pool '{pool}' is full, so {effect}; add OSDs, raise its quota or remove data; for the OSD or the quota, see: ceph health detail"
+                );
+                health_checks.raise_for(HEALTH_EXPIRY, Code::PoolFull, about.clone(), text);
+                if effect != logged {
+                    warn!(pool, "pool is full; {effect}");
+                    logged = effect;
+                }
+            } else if full_since.take().is_some() {
+                logged.clear();
+                if health_checks.clear(Code::PoolFull, &about) {
+                    info!(pool, "pool has room again; accepting writes");
+                }
             }
-            was_full = is_full;
         }
+    }
+}
+
+/// Describes what happens to writes in a pool that has been full for this long.
+fn effect(wait: &FullPoolWait, full_for: Duration) -> String {
+    match wait.limit() {
+        _ if wait.is_over(full_for) => "writes to its disks fail".to_owned(),
+        Some(limit) => format!(
+            "writes to its disks wait, and fail once it has been full for {} s (lus_full_pool_wait)",
+            limit.as_secs_f64()
+        ),
+        None => "writes to its disks wait until it has room".to_owned(),
     }
 }
 
@@ -172,6 +197,14 @@ impl ImageSpace {
         } else {
             Room::Available
         }
+    }
+
+    /// Returns how long the image has lacked room, if it does. The time is zero if it only waits for its reopen.
+    pub(crate) fn full_for(&self) -> Option<Duration> {
+        (self.room() != Room::Available).then(|| {
+            let journal = if self.is_journaled() { self.header_pool.full_for() } else { Duration::ZERO };
+            journal.max(self.data_pool.full_for())
+        })
     }
 
     #[inline]

@@ -98,6 +98,14 @@ pub fn is_lock_update(cdb: &[u8]) -> bool {
     cdb.first() == Some(&COMPARE_AND_WRITE) && matches!(blocks(cdb), Some((_, 1)))
 }
 
+/// Returns true for UNMAP, and for a WRITE SAME with the UNMAP bit.
+pub fn is_trim(cdb: &[u8]) -> bool {
+    match cdb {
+        [WRITE_SAME_10 | WRITE_SAME_16, flags, ..] => flags & 0x08 != 0,
+        _ => cdb.first() == Some(&UNMAP),
+    }
+}
+
 /// Returns true for PERSISTENT RESERVE OUT, RESERVE (6) and RELEASE (6).
 pub fn changes_reservation(cdb: &[u8]) -> bool {
     matches!(cdb, [PERSISTENT_RESERVE_OUT | RESERVE_6 | RELEASE_6, ..])

@@ -106,7 +106,7 @@ const COMMANDS: &[Row] = &[
     row(
         "config set",
         &[VAR, VAL],
-        "set an option until the daemon restarts (lus_log, lus_native_io and lus_native_paths only)",
+        "set an option until the daemon restarts (lus_log, lus_native_io, lus_native_paths and lus_full_pool_wait only)",
         |given| Ok(Command::ConfigSet(given.text(VAR)?, given.text(VAL)?)),
     ),
     row("config show", &[], "show all lusd options", |_| Ok(Command::ConfigShow)),

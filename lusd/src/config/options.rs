@@ -24,6 +24,8 @@ pub enum Kind {
     /// A duration: a decimal number of seconds, or a number with a unit (`ms`, `s`, `m`, `h`, `d`, `y`). The range is
     /// in whole seconds.
     Seconds(u64, u64),
+    /// A duration as for `Seconds`, from 0, or `unlimited`, whose value is [`Duration::MAX`].
+    TimeLimit,
     /// A list of [`Listen`], separated by commas or spaces. The port defaults to 3260.
     Portals,
     /// A possibly empty list of `ADDRESS:PORT`, in which wildcards and subnets are not allowed.
@@ -62,6 +64,8 @@ pub const NATIVE_IO: &str = "lus_native_io";
 pub const NATIVE_READS: &str = "reads";
 /// Name of the option that selects the optional native read paths, which can be changed at runtime.
 pub const NATIVE_PATHS: &str = "lus_native_paths";
+/// Name of the option for the wait of writes in a full pool, which can be changed at runtime.
+pub const FULL_POOL_WAIT: &str = "lus_full_pool_wait";
 
 const fn row(name: &'static str, kind: Kind, default: &'static str, doc: &'static str) -> OptionSpec {
     OptionSpec { name, kind, default, doc }
@@ -265,6 +269,13 @@ pub const OPTIONS: &[OptionSpec] = &[
          SOFT THRESHOLD REACHED; 0: never",
     ),
     row(
+        FULL_POOL_WAIT,
+        Kind::TimeLimit,
+        "10m",
+        "writes to a full pool wait for space, and fail once the pool has been full for this long; 0: fail at once; the \
+         admin socket can change this while the daemon runs",
+    ),
+    row(
         "lus_pool_usage_interval",
         Kind::Seconds(1, 3600),
         "30",
@@ -353,7 +364,7 @@ pub enum Value {
     Bool(bool),
     /// A value of [`Kind::Count`] or [`Kind::Bytes`].
     Number(u64),
-    /// A value of [`Kind::Seconds`].
+    /// A value of [`Kind::Seconds`] or [`Kind::TimeLimit`].
     Time(Duration),
     /// A value of [`Kind::Portals`] or [`Kind::PortalsOrNone`].
     Portals(Vec<Listen>),
@@ -420,6 +431,10 @@ impl OptionSpec {
                 }
                 Ok(Value::Time(time))
             }
+            Kind::TimeLimit if text == "unlimited" => Ok(Value::Time(Duration::MAX)),
+            Kind::TimeLimit => seconds(text)
+                .map(Value::Time)
+                .ok_or(BadValue::Form("a time such as 0, 30, 10m or 2h, or unlimited")),
             Kind::Portals => portals(text, ISCSI_PORT).map(Value::Portals),
             Kind::AddressOrNone if text.is_empty() => Ok(Value::Address(None)),
             Kind::AddressOrNone => {
@@ -452,6 +467,7 @@ impl OptionSpec {
             Kind::Count(min, max) => format!("{min}..{max}"),
             Kind::Bytes(min, max) => format!("{}..{}", bytes_text(min), bytes_text(max)),
             Kind::Seconds(min, max) => format!("{min}..{max} s"),
+            Kind::TimeLimit => "TIME|unlimited".to_owned(),
             Kind::Portals | Kind::NvmePortals => "ADDR[/BITS][:PORT],...".to_owned(),
             Kind::PortalsOrNone => "ADDR[:PORT],...".to_owned(),
             Kind::AddressOrNone => "ADDR[/BITS][:PORT]".to_owned(),
@@ -602,6 +618,15 @@ mod tests {
         let row = find("lus_blocklist_expire").unwrap();
         assert_eq!(row.parse("10y"), Ok(Value::Time(Duration::from_secs(10 * YEAR_S))));
         assert!(matches!(row.parse("1h"), Err(BadValue::Range(..))));
+        let row = find(FULL_POOL_WAIT).unwrap();
+        for (text, time) in [
+            ("0", Duration::ZERO),
+            (row.default, lusd_block::full_pool::DEFAULT_WAIT),
+            ("unlimited", Duration::MAX),
+        ] {
+            assert_eq!(row.parse(text), Ok(Value::Time(time)), "{text}");
+        }
+        assert!(row.parse("-1").is_err());
     }
 
     #[test]

@@ -24,6 +24,7 @@ mod buffers;
 mod context;
 mod end;
 mod event;
+mod full_pool;
 mod jobs;
 mod local;
 mod luns;

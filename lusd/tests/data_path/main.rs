@@ -16,6 +16,7 @@ mod discovery;
 mod duplicate_names;
 mod erase;
 mod forwarding;
+mod full_pool;
 mod garbage;
 mod gate;
 mod gateway;

@@ -8,6 +8,7 @@ mod commands;
 mod containment;
 mod controller;
 mod copy;
+mod full_pool;
 mod host;
 mod malformed;
 mod other_hosts;

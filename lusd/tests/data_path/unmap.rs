@@ -8,7 +8,7 @@ use crate::initiator::{Command, pattern};
 const RANGE_BLOCKS: u32 = 128;
 
 /// An UNMAP of `count` ranges of 64 KiB, with as much between them.
-fn unmap(count: u16) -> Command {
+pub(crate) fn unmap(count: u16) -> Command {
     let mut list = [(6 + 16 * count).to_be_bytes(), (16 * count).to_be_bytes(), [0; 2], [0; 2]].concat();
     for index in 0..u32::from(count) {
         list.extend(u64::from(2 * index * RANGE_BLOCKS).to_be_bytes());

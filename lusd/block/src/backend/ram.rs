@@ -4,12 +4,14 @@
 use std::any::Any;
 use std::future::ready;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use bytes::{BufMut, Bytes, BytesMut};
-use lusd_completion::{CompletionQueue, Mapped};
+use lusd_common::clock;
+use lusd_completion::{CompletionQueue, Errno, Mapped};
 use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
 
-use super::{Backend, BackendFuture, Primitive, Submitted, fully_mapped};
+use super::{Backend, BackendError, BackendFuture, Primitive, Submitted, fully_mapped};
 use crate::backend::context::ShardContext;
 use crate::buffer;
 
@@ -43,11 +45,19 @@ pub struct RamStore {
     hangs: Option<Arc<Hang>>,
 }
 
-/// Test hook that makes writes to a store hang, as RADOS does while a placement group is inactive.
+/// Test hook that makes writes to a store hang, as RADOS does while a placement group is inactive, or fail as in a full
+/// pool.
 #[derive(Default)]
 pub struct Hang {
     hung: Mutex<Hung>,
     ended: Condvar,
+    full: Mutex<Option<Full>>,
+}
+
+#[derive(Clone, Copy)]
+struct Full {
+    since: Instant,
+    refuses_trims: bool,
 }
 
 #[derive(Default)]
@@ -73,6 +83,28 @@ impl Hang {
     /// Makes any thread that submits an operation modifying `range` block until `end` is called.
     pub fn stall(&self, range: std::ops::Range<u64>) {
         *self.hung() = Hung { range, stalls: true, ..Hung::default() };
+    }
+
+    /// Makes the store refuse writes for lack of space. It `refuses_trims` too if it stands for an image with snapshots.
+    pub fn fill(&self, refuses_trims: bool) {
+        *self.full.lock() = Some(Full { since: clock::now(), refuses_trims });
+    }
+
+    /// Undoes [`Hang::fill`].
+    pub fn make_room(&self) {
+        *self.full.lock() = None;
+    }
+
+    /// Fails the hung operations for lack of space, as an OSD does before the daemon knows that its pool is full.
+    pub fn refuse_hung(&self) {
+        for (queue, token, _) in std::mem::take(&mut self.hung().operations) {
+            queue.complete(token, Err(Errno::ENOSPC));
+        }
+    }
+
+    fn lacks_room_for(&self, op: &Primitive) -> bool {
+        let is_trim = matches!(op, Primitive::WriteZeroes { may_unmap: true, .. });
+        self.full.lock().is_some_and(|full| op.modified_range().is_some() && (full.refuses_trims || !is_trim))
     }
 
     /// Returns the number of hung operations and blocked threads.
@@ -216,10 +248,21 @@ impl RamStore {
 
 impl Backend for RamStore {
     fn submit(&self, shard: &ShardContext, op: Primitive, token: u64) -> Submitted {
+        if self.hangs.as_ref().is_some_and(|hangs| hangs.lacks_room_for(&op)) {
+            return Submitted::Done(Err(BackendError::NoSpace));
+        }
         match self.intercept(&shard.queue, op, token) {
             Some(op) => Submitted::Done(Ok(submit_ram(self, op))),
             None => Submitted::Pending,
         }
+    }
+
+    fn can_fill(&self) -> bool {
+        self.hangs.is_some()
+    }
+
+    fn full_for(&self) -> Option<Duration> {
+        self.hangs.as_ref()?.full.lock().map(|full| clock::since(full.since))
     }
 
     fn extents(&self, offset: u64, len: u64) -> BackendFuture<Vec<(u64, u64)>> {

@@ -70,7 +70,7 @@ impl CopyJob<'_> {
             // A flush passes the owner's gate, but waits for no range lock and no QoS limit.
             match self.owner.ok_or(Failure::Moved)?.execute(self.unit, Primitive::Flush).await? {
                 StepOutcome::Done(_) => return Ok(true),
-                StepOutcome::Retry | StepOutcome::NotServed => backoff.sleep().await,
+                StepOutcome::Retry | StepOutcome::NoRoom | StepOutcome::NotServed => backoff.sleep().await,
             }
         }
         Ok(false)

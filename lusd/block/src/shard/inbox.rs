@@ -16,12 +16,16 @@ use tokio::task::AbortHandle;
 use crate::backend::BackendError;
 use crate::job::Failure;
 use crate::reserve::queue::Reply;
+use crate::work::Request;
 
 /// The result of an operation on this daemon.
 #[derive(Debug)]
 pub enum Outcome {
     /// The backend completed the operation. A successful read carries its data.
     Done(Result<Bytes, BackendError>),
+    /// The pool had no room for the operation, of which nothing is in flight any more. The request is returned, and
+    /// repeating it is safe, although a part may have been stored.
+    NoRoom(Box<Request>),
     /// A comparison failed. Holds the offset of the first differing byte.
     Miscompare(u64),
     /// This daemon lost ownership of the LU while the operation was in flight. No response may be sent, and the session
@@ -91,6 +95,7 @@ impl From<Failure> for Outcome {
     fn from(failure: Failure) -> Self {
         match failure {
             Failure::Backend(error) => Self::Done(Err(error)),
+            Failure::NoRoom => Self::Done(Err(BackendError::NoSpace)),
             Failure::Miscompare(byte) => Self::Miscompare(byte),
             Failure::Late => Self::Late,
             Failure::Aborted => Self::Aborted,

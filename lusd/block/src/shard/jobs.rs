@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use lusd_common::clock;
 use lusd_sam::TaskTag;
-use lusd_scsi::{Erasure, ExtendedCopy, Fault, Range, lba_status};
+use lusd_scsi::{BlockOp, Erasure, ExtendedCopy, Fault, Range, lba_status};
 use tokio::sync::watch;
 
 use super::Shard;
@@ -58,12 +58,12 @@ impl Shard {
         &self,
         unit: &Arc<Unit>,
         permit: Permit,
-        request: &mut Request,
+        request: Request,
         inbox: &Rc<Inbox>,
         tag: TaskTag,
     ) -> Started<R> {
-        let work = Work { op: request.work.op.clone(), data: std::mem::take(&mut request.work.data) };
-        let (charge, entry) = (request.charge.take(), request.entry);
+        let work = Work { op: request.work.op.clone(), data: request.work.data.clone() };
+        let entry = request.entry;
         let shard = self.me.upgrade().expect("the shard outlives its callers");
         let (unit, inbox, stop) = (unit.clone(), inbox.clone(), Rc::new(Cell::new(false)));
         let stopped = stop.clone();
@@ -87,9 +87,16 @@ impl Shard {
             let refused = leave(&unit, permit, &entry, error);
             let outcome = refused.unwrap_or_else(|| match result {
                 Ok(_) => Outcome::Done(Ok(Bytes::new())),
+                Err(Failure::NoRoom) => Outcome::NoRoom(Box::new(request)),
+                // A part that was stored, or that a journal replays, would fail the next comparison.
+                Err(Failure::Backend(BackendError::NoSpace))
+                    if !matches!(request.work.op, BlockOp::CompareAndWrite(_)) =>
+                {
+                    Outcome::NoRoom(Box::new(request))
+                }
                 Err(failure) => failure.into(),
             });
-            drop((charge, registration, preparation));
+            drop((registration, preparation));
             inbox.push(tag, outcome);
         });
         Started::Stoppable(stop)
@@ -255,6 +262,7 @@ impl Shard {
                 steps: &shard.steps,
                 shard: shard.index,
                 stall_detector: &shard.service.stall_detector,
+                full_pool_wait: &shard.service.full_pool_wait,
                 unit: &unit,
                 owner: owner.as_deref(),
                 abort: &abort,

@@ -29,7 +29,7 @@ use crate::lu::Unit;
 use crate::memory::Charge;
 use crate::stale::limits::RANGE_LOCK_AFTER;
 use crate::stale::{Check, blocks_of, is_older};
-use crate::work::{Continuation, Next, Parts, Request, RequestRef, TaskStamp};
+use crate::work::{Continuation, Next, Parts, Request, RequestRef, TaskStamp, Work};
 
 /// An in-flight block operation.
 pub(super) struct Op {
@@ -38,6 +38,8 @@ pub(super) struct Op {
     pub(super) permit: Option<Permit>,
     /// The requested block operation.
     pub(super) op: BlockOp,
+    /// The Data-Out, for another attempt if the pool is full.
+    data: Bytes,
     pub(super) entry: TaskStamp,
     /// True if the operation was aborted, or its connection was already told that this daemon lost the LU. The
     /// operation's outcome is then discarded.
@@ -58,8 +60,8 @@ pub(super) struct Op {
 }
 
 impl Op {
-    /// Creates an operation with nothing submitted yet. Moves the block operation and the memory charge out of
-    /// `request`.
+    /// Creates an operation with nothing submitted yet. Moves the block operation, its data and the memory charge out
+    /// of `request`.
     fn new(
         unit: &Arc<Unit>,
         permit: Permit,
@@ -72,6 +74,7 @@ impl Op {
             unit: unit.clone(),
             permit: Some(permit),
             op: std::mem::replace(&mut request.work.op, BlockOp::Flush),
+            data: std::mem::take(&mut request.work.data),
             entry: request.entry,
             is_orphan: false,
             inbox: inbox.clone(),
@@ -121,8 +124,15 @@ impl Op {
         let ended = self.error.map_or(Ok(data), Err);
         match (finish(&self.unit, permit, &self.entry, ended, &mut self.charge), miscompare) {
             (Outcome::Done(Ok(_)), Some(byte)) => Outcome::Miscompare(byte),
+            (Outcome::Done(Err(BackendError::NoSpace)), _) => self.return_request(),
             (outcome, _) => outcome,
         }
+    }
+
+    #[cold]
+    fn return_request(&mut self) -> Outcome {
+        let work = Work { op: self.op.clone(), data: std::mem::take(&mut self.data) };
+        Outcome::NoRoom(Box::new(Request { work, charge: self.charge.take(), entry: self.entry }))
     }
 }
 
@@ -244,18 +254,27 @@ impl Shard {
             Ok(permit) => permit,
             Err(started) => return started,
         };
-        let Some(primitive) = request.take_single(unit) else {
-            return self.start_other(unit, permit, &mut request.take(), inbox, tag);
+        let backend = unit.backend();
+        let Some(backend) = backend.as_deref() else {
+            return Started::Done(finish(
+                unit,
+                permit,
+                request.entry,
+                Err(BackendError::Lost),
+                request.charge,
+            ));
+        };
+        let Some(primitive) = request.take_single(unit, &**backend) else {
+            return self.start_other(unit, permit, request.take(), inbox, tag);
         };
         // Pick the slot in the operation table before submitting, because its index is the completion token. The slot
         // is filled only if the operation does not complete immediately.
         let (token, read_len) = (self.ops.borrow().vacant_key(), primitive.read_len());
-        let submitted = match unit.backend().as_ref() {
-            Some(backend) => backend.submit(&self.context, primitive, token as u64),
-            None => Submitted::Done(Err(BackendError::Lost)),
-        };
-        if let Submitted::Done(ended) = submitted {
-            return Started::Done(finish(unit, permit, request.entry, ended, request.charge));
+        if let Submitted::Done(ended) = backend.submit(&self.context, primitive, token as u64) {
+            return Started::Done(match finish(unit, permit, request.entry, ended, request.charge) {
+                Outcome::Done(Err(BackendError::NoSpace)) => Outcome::NoRoom(Box::new(request.take())),
+                outcome => outcome,
+            });
         }
         let op = Op {
             outstanding: 1,
@@ -272,11 +291,11 @@ impl Shard {
         &self,
         unit: &Arc<Unit>,
         permit: Permit,
-        request: &mut Request,
+        mut request: Request,
         inbox: &Rc<Inbox>,
         tag: TaskTag,
     ) -> Started<R> {
-        let Request { work, entry, .. } = request;
+        let Request { work, entry, .. } = &request;
         if let BlockOp::LbaStatus { range, allocation_length } = work.op {
             let request = LbaStatusRequest { range, allocation_length };
             self.spawn_lba_status(unit, permit, request, inbox, tag, *entry);
@@ -293,7 +312,7 @@ impl Shard {
             return started;
         }
         let (parts, then) = work.first();
-        let mut op = Op::new(unit, permit, request, inbox, tag, then);
+        let mut op = Op::new(unit, permit, &mut request, inbox, tag, then);
         match self.advance(&mut op, parts) {
             Advanced::Ended(outcome) => Started::Done(outcome),
             Advanced::Pending(token) => {

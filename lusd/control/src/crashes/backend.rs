@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::AtomicU8;
 use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
 
 use lus_map::LuId;
 use lusd_block::backend::{Backend, BackendFuture, Preparation, Primitive, Submitted};
@@ -37,6 +38,14 @@ impl Backend for Attributed {
 
     fn read_needs_buffer(&self) -> bool {
         self.inner.read_needs_buffer()
+    }
+
+    fn can_fill(&self) -> bool {
+        self.inner.can_fill()
+    }
+
+    fn full_for(&self) -> Option<Duration> {
+        self.inner.full_for()
     }
 
     fn prepare_write(&self) -> Option<Preparation> {

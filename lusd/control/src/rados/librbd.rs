@@ -42,6 +42,8 @@ pub struct Ceph {
     pub native: Arc<lusd_native::Service>,
     /// The daemon's health checks, which report full pools.
     pub health_checks: Arc<HealthChecks>,
+    /// How long writes wait in a full pool, for those health checks.
+    pub full_pool_wait: lusd_block::full_pool::FullPoolWait,
 }
 
 impl Rados for Ceph {
@@ -49,7 +51,8 @@ impl Rados for Ceph {
         Box::pin(async {
             let cluster = Cluster::connect(self.options.clone()).await?;
             let native = NativeClient::new(self.native.clone(), &cluster);
-            Ok(wrap(cluster, Some(native), PoolSpaces::new(self.health_checks.clone()))?)
+            let spaces = PoolSpaces::new(self.health_checks.clone(), self.full_pool_wait.clone());
+            Ok(wrap(cluster, Some(native), spaces)?)
         })
     }
 }

@@ -164,7 +164,7 @@ impl Tasks {
     }
 
     /// Returns the error for a task whose LUN is no longer mapped, or no longer writable.
-    fn lost_access(&self, task: &Task) -> Option<Fault> {
+    pub(super) fn lost_access(&self, task: &Task) -> Option<Fault> {
         if self.slot(task).is_err() {
             return Some(Fault::LogicalUnitNotSupported);
         }

@@ -35,16 +35,18 @@ impl Task {
         }
     }
 
-    /// Returns true if the task is for an unresponsive LU of this daemon.
+    /// Returns true if the task is for an unresponsive LU of this daemon, or is a write that will wait for room.
     #[inline]
     pub(super) fn hangs_here(&self) -> bool {
-        self.plan.is_some() && self.unit.slow_ops.is_unresponsive()
+        self.plan.is_some()
+            && (self.unit.slow_ops.is_unresponsive()
+                || self.unit.writes_wait_for_room() && self.takes_space())
     }
 
     /// Returns true if nothing delays the task's disk, as far as that is known without a look at other tasks.
     #[inline]
     pub(super) fn is_local_and_ready(&self) -> bool {
-        self.plan.is_some() && !self.stamp.is_throttled && !self.unit.slow_ops.is_unresponsive()
+        self.plan.is_some() && !self.stamp.is_throttled && !self.hangs_here()
     }
 }
 
@@ -95,12 +97,15 @@ impl Tasks {
         let direction_of = |task: &Task| task.cost().map(|cost| cost.direction);
         let is_directional = task.unit.throttle().is_some_and(|throttle| throttle.limits().is_directional());
         let direction = direction_of(task).filter(|_| is_directional);
+        // The owner's pool may be full, which stops only the writes.
+        let passes_writes = task.unit.forward_progress.is_stalled(cx.now) && !task.takes_space();
         let mut queue = Queue::default();
         for (other, state) in self.table.iter() {
             if !other.is_for(&task.unit)
                 || task.is_older_than(other)
                 || other.tag == task.tag
                 || direction.is_some() && direction_of(other) != direction
+                || passes_writes && other.takes_space()
             {
                 continue;
             }

@@ -179,6 +179,7 @@ impl Tasks {
             let hangs = match state {
                 State::Forwarded => task.attempt.as_ref().is_some_and(|attempt| cx.is_overdue(attempt.sent)),
                 State::Waiting(Wait::Gate(_) | Wait::Behind(_) | Wait::Order, _) => task.hangs_here(),
+                State::Waiting(Wait::Room, _) => true,
                 State::Waiting(Wait::Retry(_), _) => cx.is_overdue(task.stamp.accepted),
                 _ => false,
             };

@@ -24,7 +24,7 @@ pub(super) fn running_job(reserves: bool, cx: &TaskContext<'_, impl Transport>) 
 
 impl Task {
     /// Replaces the step of a planned task, and returns the previous one.
-    fn replace_step(&mut self, step: Step) -> Step {
+    pub(super) fn replace_step(&mut self, step: Step) -> Step {
         replace(&mut self.plan.as_mut().expect("the task is planned").step, step)
     }
 }
@@ -146,6 +146,7 @@ impl Tasks {
             return Ok(None);
         }
         self.window.record_use(task.lun);
+        task.check_room(cx)?;
         self.order.check(task, &self.table)?;
         let slot = self.luns.get_mapped(task.lun, &task.unit).ok_or_else(|| self.end_without_slot(task))?;
         let op = block_op_mut(&mut task.plan);
@@ -192,6 +193,7 @@ impl Tasks {
                     .record_immediate(kind, task.transfer_length());
                 Err(End::Good(data).into())
             }
+            Started::Done(Outcome::NoRoom(request)) => Err(self.take_back(task, *request, operation(), cx)),
             Started::Done(outcome) => Err(self.conclude(task, operation(), outcome, cx).into()),
             Started::Stopped(halt) => Err(halt),
             _ if !task.is_served() => Ok(self.follow_lu(task, cx).map(|()| None)?),

@@ -44,6 +44,10 @@ impl Tasks {
                     Err(end) => self.end(task, end, cx),
                 }
             }
+            (State::Running(operation), Completion::Local(Outcome::NoRoom(request))) => {
+                let halt = self.take_back_from_flight(&mut task, *request, operation, cx);
+                self.settle(task, Err(halt), cx);
+            }
             (State::Running(operation), Completion::Local(outcome)) => {
                 let end = self.conclude(&task, operation, outcome, cx);
                 self.end(task, end, cx);

@@ -228,6 +228,7 @@ impl Tasks {
                 (State::Forwarded, Some(attempt)) if cx.is_overdue(attempt.sent) => {
                     attempt.is_overtaken.update(|is| is || must_precede)
                 }
+                _ if must_precede && task.try_to_pass(other) => {}
                 _ if must_precede
                     && found.is_none_or(|found| found.command_sn.is_before(other.command_sn)) =>
                 {

@@ -16,6 +16,7 @@ use lusd_sam::{Cdb, CommandResult, ScsiCommand, Serial, TaskAttribute, TaskTag};
 use lusd_scsi::{CheckCondition, Fault, Lun, MAX_TRANSFER_BYTES, Plan, Range, Status, Step, opcode};
 use smallvec::{SmallVec, smallvec};
 
+use super::full_pool::FullPoolState;
 use crate::refusal::Refusal;
 use crate::session::response_order::Ticket;
 
@@ -49,6 +50,7 @@ pub(super) struct Task {
     pub(super) lacks_slot: bool,
     /// The last attempt to forward the command.
     pub(super) attempt: Option<Box<Attempt>>,
+    pub(super) full_pool: FullPoolState,
 }
 
 /// The progress of a command's Data-Out.
@@ -138,6 +140,8 @@ pub(super) enum Wait {
     Host,
     /// The LU's gate or a range lock, with the gate's version before the last attempt.
     Gate(u64),
+    /// Room in the LU's pool.
+    Room,
 }
 
 /// Describes a running task for its response and for the statistics.
@@ -241,6 +245,7 @@ impl Task {
             had_backlog: false,
             lacks_slot: false,
             attempt: None,
+            full_pool: FullPoolState::default(),
         }
     }
 

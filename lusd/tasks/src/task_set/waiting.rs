@@ -43,7 +43,7 @@ impl Tasks {
             // The command's forwarder relies on the stall bound.
             Wait::Quota => Some(Refusal::Qos),
             Wait::Memory => Some(Refusal::Memory),
-            Wait::Behind(_) | Wait::Gate(_) => Some(Refusal::Blocked),
+            Wait::Behind(_) | Wait::Gate(_) | Wait::Room => Some(Refusal::Blocked),
             Wait::Slot | Wait::DataOut | Wait::Capacity(_) | Wait::Retry(_) | Wait::Order => None,
         }
     }
@@ -65,6 +65,7 @@ impl Tasks {
                     _ => true,
                 },
                 Wait::Role | Wait::Host => true,
+                Wait::Room => is_scan,
                 Wait::Gate(version) => is_scan || version != task.unit.gate.version(),
             },
             State::Held(ref held) => self.nexus.membership().is_none_or(|sender| held.0.poll(sender)),

@@ -7,6 +7,7 @@ overrides:
     - is full \(reached quota
   lusd:
     conf:
+      lus_full_pool_wait: 10
       lus_pool_usage_interval: 1
 tasks:
 - workunit:
