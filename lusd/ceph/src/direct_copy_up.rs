@@ -2,7 +2,8 @@
 //!
 //! If the clone has snapshots, librbd's flatten sends the parent's data and an empty write as two requests
 //! (`CopyupRequest::copyup`). If a full pool refuses only the first, an empty object hides the parent's data for ever. Both
-//! requests are harmless once the object exists.
+//! requests are harmless once the object exists. librbd's flatten also skips an object whose copy-up was interrupted, and so
+//! does the next owner that replays it from a journal. Every flatten therefore begins here, and may then get snapshots.
 //!
 //! A copy-up changes no content and only creates a missing object, so it needs no lock, and hosts may keep writing. The
 //! object is first entered in the stored object maps. The lock's owner keeps its own map in memory, and so reads the

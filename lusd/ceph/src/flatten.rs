@@ -3,7 +3,7 @@
 //! librbd enters an object in the object map before it copies the object up from the parent. If the client dies or is
 //! fenced in between, the object map lists an object that does not exist. Reads still find the parent's data, but a
 //! flatten skips the object, so the data is lost once the parent is detached (Ceph tracker 68998).
-//! [`Image::finish_copyups`] must therefore run before each attempt to flatten.
+//! [`Image::copy_up_all`] must therefore run before each attempt to flatten.
 //!
 //! No other flatten may run meanwhile. Once the parent is detached, a trim removes its object, and an OSD cannot tell
 //! that object from one that a late copy-up has to create.
@@ -14,7 +14,7 @@ use tokio::task::JoinSet;
 use crate::admin::on_progress_or_stop;
 use crate::error::check;
 use crate::object_map::{MAP_CHUNK, MAP_HEADER_BYTES, STATES_PER_BYTE, listed};
-use crate::{Error, Image, ImageHeader, Pool, ReadOp, Result, WriteOp};
+use crate::{Error, Image, ImageHeader, Pool, ReadOp, Result};
 
 /// Maximum number of concurrent object lookups.
 const LOOKUPS: usize = 64;
@@ -49,24 +49,6 @@ async fn missing(data: &Pool, header: &ImageHeader, numbers: Vec<u64>) -> Result
     }
 }
 
-/// Creates a data object with `content`, unless it exists. No snapshot context is set, so the content also applies to
-/// all snapshots.
-async fn copy_up(data: &Pool, name: String, content: Vec<u8>) -> Result<()> {
-    data.write(&name, WriteOp::new().exec(c"rbd", c"copyup", content)).await.map(drop)
-}
-
-impl Pool {
-    /// Whether an image is a clone without snapshots. Its flatten skips [`Image::copy_up_all`], so it must get no
-    /// snapshot until the flatten has ended.
-    ///
-    /// # Errors
-    /// Any RADOS error.
-    pub async fn is_clone_without_snapshots(&self, image_id: &str) -> Result<bool> {
-        Ok(self.snapshot_entries(image_id).await?.is_empty()
-            && self.image_header(image_id, &[]).await?.head_parent().is_some())
-    }
-}
-
 impl Image {
     /// Returns the objects that the object map lists but that do not exist, if they overlap the parent. `pool` holds the
     /// image's header and `data` its data objects.
@@ -91,23 +73,6 @@ impl Image {
             unfinished.extend(missing(data, &header, numbers).await?);
         }
         Ok(unfinished)
-    }
-
-    /// Copies up the objects of [`Self::unfinished_copyups`].
-    ///
-    /// The image's visible content does not change, so no lock is needed and hosts may keep writing.
-    ///
-    /// # Errors
-    /// Any RADOS or librbd error.
-    pub async fn finish_copyups(&self, pool: &Pool, data: &Pool) -> Result<()> {
-        let (header, overlap) = (pool.image_header(self.id(), &[]).await?, self.overlap().await?);
-        for number in self.unfinished_copyups(pool, data).await? {
-            let content = self.read_object(&header, number, overlap).await?;
-            if content.iter().any(|byte| *byte != 0) && self.still_has_parent().await? {
-                copy_up(data, object_name(&header, number), content).await?;
-            }
-        }
-        Ok(())
     }
 
     /// Asks the header, because a read-only handle keeps reading the parent after another client's flatten has ended. A

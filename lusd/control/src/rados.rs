@@ -182,11 +182,6 @@ pub trait ImageSnapshots: Send + Sync + 'static {
     /// Returns the reason if a snapshot must stay for rbd-mirror.
     fn mirror_wait<'a>(&'a self, name: &'a str) -> Boxed<'a, Result<Option<lusd_ceph::MirrorWait>, Error>>;
 
-    /// Returns whether the image has a parent and no snapshots.
-    fn is_clone_without_snapshots(&self) -> Boxed<'_, Result<bool, Error>> {
-        Box::pin(async { Ok(false) })
-    }
-
     /// Returns a task that marks the image for a resync if a full copy meets an untrimmed snapshot. It keeps the image open.
     fn watch_full_copies(&self, _on_failure: Box<dyn Fn(&Error) + Send>) -> Option<Boxed<'static, ()>> {
         None

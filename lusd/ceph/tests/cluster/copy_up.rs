@@ -32,7 +32,6 @@ async fn copy_up_does_not_undo_a_trim_after_another_flatten_has_ended() {
         }
     };
     stale.copy_up_all(flatten_and_trim).await.unwrap();
-    stale.finish_copyups(&pool, &pool).await.unwrap();
     stale.close().await.unwrap();
     assert!(pool.read(&last, ReadOp::new().stat()).await.is_err_and(|error| error.is_not_found()));
     run(&format!("rbd rm {clone}"));

@@ -117,7 +117,6 @@ impl Task {
                     unit,
                     image,
                     is_daemon,
-                    super::snapshots::flattening_lus(self.shared.maps.clone()),
                 ))
             });
             let goal = to.as_ref().map(|to| self.ready(held, to, &later, snapshots.as_ref()));

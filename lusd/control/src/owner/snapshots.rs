@@ -13,7 +13,6 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use lus_map::operation::Operation;
 use lus_map::request::{BEING_MIRRORED, BEING_READ, MemberOutcome, SnapshotRequest, SnapshotStep};
 use lus_map::{Code, HealthSubject, LuId, LusMap};
 use lusd_block::gate::{LuEpoch, Quiesced};
@@ -56,18 +55,6 @@ type ClientFilter = Box<dyn Fn(&str) -> bool + Send + Sync>;
 pub(super) fn daemon_clients(maps: watch::Receiver<Arc<LusMap>>) -> ClientFilter {
     Box::new(move |addr| {
         maps.borrow().daemons().any(|daemon| daemon.unfenced().any(|it| it.as_str() == addr))
-    })
-}
-
-/// Tells whether an LU has some property.
-type LuFilter = Box<dyn Fn(&LuId) -> bool + Send + Sync>;
-
-/// Matches the LUs for which the latest map lists a flatten, also an interrupted one.
-pub(super) fn flattening_lus(maps: watch::Receiver<Arc<LusMap>>) -> LuFilter {
-    Box::new(move |id| {
-        maps.borrow()
-            .lu(id)
-            .is_some_and(|lu| lu.operations.iter().any(|it| it.kind() == Some(Operation::Flatten)))
     })
 }
 
@@ -157,7 +144,6 @@ impl SnapshotWorker {
         unit: &Arc<Unit>,
         image: Box<dyn ImageSnapshots>,
         is_daemon: ClientFilter,
-        is_flattening: LuFilter,
     ) -> Self {
         let (sender, jobs) = mpsc::channel(QUEUE);
         queues.0.lock().insert(unit.id, sender);
@@ -167,7 +153,6 @@ impl SnapshotWorker {
             service: service.clone(),
             image,
             is_daemon,
-            is_flattening,
             jobs,
         };
         let mut task = JoinSet::new();
@@ -262,7 +247,6 @@ struct Steps {
     service: Arc<BlockService>,
     image: Box<dyn ImageSnapshots>,
     is_daemon: ClientFilter,
-    is_flattening: LuFilter,
     jobs: mpsc::Receiver<Job>,
 }
 
@@ -271,26 +255,12 @@ impl Steps {
         while let Some(job) = self.jobs.recv().await {
             let Ok(_permit) = lock.permit.acquire().await else { return };
             *lock.running_since.lock() = Some(Instant::now());
-            match self.check_flatten(job.step).await {
-                Err(why) => job.finish(Err(why)),
-                Ok(()) if job.step == SnapshotStep::Hold => self.hold(job).await,
-                Ok(()) => self.execute(job).await,
+            match job.step {
+                SnapshotStep::Hold => self.hold(job).await,
+                _ => self.execute(job).await,
             }
             *lock.running_since.lock() = None;
         }
-    }
-
-    /// Refuses a clone's first snapshot during its flatten, which could then lose data in a pool that fills.
-    async fn check_flatten(&self, step: SnapshotStep) -> Result<(), String> {
-        if matches!(step, SnapshotStep::Check | SnapshotStep::Hold)
-            && (self.is_flattening)(&self.unit.id)
-            && self.image.is_clone_without_snapshots().await.map_err(|error| error.to_string())?
-        {
-            return Err(
-                "its first snapshot must wait until its flatten has ended; see lus lu op ls".to_owned()
-            );
-        }
-        Ok(())
     }
 
     /// Executes a step outside a hold.

@@ -418,10 +418,6 @@ impl ImageSnapshots for CephSnapshots {
         })
     }
 
-    fn is_clone_without_snapshots(&self) -> Boxed<'_, Result<bool, Error>> {
-        Box::pin(self.pool.is_clone_without_snapshots(self.image.id()))
-    }
-
     fn watch_full_copies(&self, on_failure: Box<dyn Fn(&Error) + Send>) -> Option<Boxed<'static, ()>> {
         let (image, pool) = (self.image.clone(), self.pool.clone());
         Some(Box::pin(async move { image.watch_full_copies(&pool, on_failure).await }))

@@ -7,11 +7,10 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use lus_map::advice::printable;
-use lus_map::operation::Operation;
 use lus_map::request::Request;
-use lus_map::{Lu, LuId, LuName, command};
+use lus_map::{LuId, LuName};
 use lusd_ceph::{Chain, Counted, Errno, Features, Image, ImageHeader, MirrorState, OpenMode, Pool};
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use super::disk::Disk;
 use super::family;
@@ -29,9 +28,6 @@ use crate::cluster::{daemons, image};
 /// Maximum number of times that one RADOS client starts librbd's flatten. The flatten is restarted when the LU moves to
 /// another daemon.
 const PASSES_MAX: u32 = 20;
-/// How long a flatten waits for a snapshot that began before it. The record of an interrupted snapshot can stay for ever.
-const SNAPSHOT_WAIT: Duration = Duration::from_secs(15);
-const SNAPSHOT_POLL: Duration = Duration::from_millis(250);
 /// A copy-up that is still unfinished after this time counts as interrupted.
 const COPYUP_WAIT: Duration = Duration::from_secs(1);
 
@@ -77,8 +73,7 @@ pub(super) async fn flatten(session: &Session, name: &LuName) -> Result<Reply> {
         true => disk.pool.mark_for_resync(&disk.image_id, "a flatten").await?,
         false => disk.mark_for_resync("a flatten").await?,
     }
-    await_first_snapshot(session, &disk).await?;
-    let flattened = copy_from_parent(session, &disk, &chain.header, &data_pool).await?;
+    let flattened = copy_from_parent(session, &disk, &data_pool).await?;
     let header = disk.pool.image_header(&disk.image_id, &[FLATTENING]).await?;
     // Another client's flatten may have finished first.
     if header.head_parent().is_some() {
@@ -101,73 +96,22 @@ pub(super) async fn flatten(session: &Session, name: &LuName) -> Result<Reply> {
     Ok(reply)
 }
 
-fn is_running(lu: &Lu, operation: Operation) -> bool {
-    lu.operations.iter().any(|running| running.kind() == Some(operation))
-}
-
-/// Refuses a clone's first snapshot during its flatten, which has skipped the stage that protects clones with snapshots.
-/// The owner does the same for schedules and groups.
-///
-/// # Errors
-/// EBUSY.
-pub(super) async fn check_allows_snapshot(disk: &Disk) -> Result<()> {
-    if is_running(&disk.lu, Operation::Flatten)
-        && disk.pool.is_clone_without_snapshots(&disk.image_id).await?
-    {
-        let (name, finish) = (&disk.spec, command!("lus lu flatten {}", disk.spec));
-        let why = format!(
-            "logical unit {name} is being flattened, and cannot get its first snapshot meanwhile; wait, or finish it: {finish}"
-        );
-        return Err(Failure::new(Errno::EBUSY, why));
-    }
-    Ok(())
-}
-
-/// Waits for a first snapshot that was allowed before the flatten was recorded.
-async fn await_first_snapshot(session: &Session, disk: &Disk) -> Result<()> {
-    let (id, deadline) = (&disk.lu.id, Instant::now() + SNAPSHOT_WAIT);
-    while Instant::now() < deadline
-        && disk.pool.is_clone_without_snapshots(&disk.image_id).await?
-        && (session.map().await?.lu(id).is_some_and(|lu| is_running(lu, Operation::Snapshot))
-            || session.store().snapshots().pending().await?.iter().any(|set| set.members.contains(id)))
-    {
-        sleep(SNAPSHOT_POLL).await;
-    }
-    Ok(())
-}
-
-/// Runs librbd's flatten and returns its result.
+/// Copies every object up, then runs librbd's flatten and returns its result.
 ///
 /// The flatten executes in the daemon that holds the image's lock. If the LU moves to another daemon, this function
 /// must restart the flatten itself, so that it can first finish any copyups that the previous daemon left incomplete.
 /// If librbd tries to restart the flatten instead, the new daemon blocklists this command's RADOS client.
-async fn copy_from_parent(
-    session: &Session,
-    disk: &Disk,
-    header: &ImageHeader,
-    data_pool: &Pool,
-) -> Result<lusd_ceph::Result<()>> {
+async fn copy_from_parent(session: &Session, disk: &Disk, data_pool: &Pool) -> Result<lusd_ceph::Result<()>> {
     let mut passes = 0;
     loop {
         disk.with(OpenMode::ReadOnly, async |image| {
-            let has_unfinished = has_interrupted_copyups(image, disk, data_pool).await?;
             // Unfinished copy-ups may belong to a flatten that has no record, such as one of `rbd`. The owner cancels
             // it by reopening the image, which fences this client. A repeated attempt follows such a change of owner,
             // and needs no other.
-            if has_unfinished && !session.claimed()?.is_repeated {
+            if !session.claimed()?.is_repeated && has_interrupted_copyups(image, disk, data_pool).await? {
                 cancel_in_owner(session, disk).await?;
             }
-            // With snapshots, librbd's own copy-up can lose an object in a pool that fills. With a journal, the next
-            // owner replays the flatten of one that has crashed, before anything can finish its copy-ups.
-            if header.features.contains(Features::JOURNALING)
-                || !disk.pool.snapshot_entries(&disk.image_id).await?.is_empty()
-            {
-                image.copy_up_all(progress("Copying from parent")).await?;
-            }
-            if has_unfinished {
-                image.finish_copyups(&disk.pool, data_pool).await?;
-            }
-            Ok(())
+            Ok(image.copy_up_all(progress("Copying from parent")).await?)
         })
         .await?;
         let pass = disk
@@ -215,7 +159,7 @@ async fn reopen(session: &Session, disk: &Disk) -> Result<()> {
 }
 
 /// Makes the owner of a clone reload its object map before a shrink, if a failed flatten may have created objects that
-/// only the stored map lists. Once the snapshots are gone, the shrink would skip them, and a later grow expose their data.
+/// only the stored map lists. Without snapshots, the shrink would skip them, and a later grow expose their data.
 ///
 /// # Errors
 /// EBUSY if the owner does not reopen the image.
@@ -223,8 +167,6 @@ pub(super) async fn reload_object_map(session: &Session, disk: &Disk, header: &I
     if header.head_parent().is_some()
         && header.features.contains(Features::OBJECT_MAP)
         && disk.map.daemons_know_operations()
-        && (header.features.contains(Features::JOURNALING)
-            || disk.pool.snapshot_sequence(&disk.image_id).await? != 0)
         && disk.pool.snapshot_entries(&disk.image_id).await?.is_empty()
     {
         reopen(session, disk).await?;

@@ -191,11 +191,10 @@ impl Disk {
     ///
     /// # Errors
     /// EROFS if the holder of the image's lock rejects the request; EBUSY if the image has grown during an unfinished
-    /// migration, or for a first snapshot during a flatten.
+    /// migration.
     pub(super) async fn create(&self, session: &Session, name: &str) -> Result<Reply> {
         session.claimed()?;
         self.check_not_grown_in_migration().await?;
-        super::flatten::check_allows_snapshot(self).await?;
         // In a full pool, librbd would take the snapshot and mark its object map as invalid.
         if let Err(full) = self.pool.require_room().await {
             self.snapshot(name).await.or(Err(full))?;

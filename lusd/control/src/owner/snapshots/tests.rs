@@ -93,7 +93,6 @@ impl Owner {
             &unit,
             Box::new(image.clone()),
             Box::new(|_| true),
-            Box::new(|_| false),
         );
         (Self { queues, unit, image }, worker)
     }
