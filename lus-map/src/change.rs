@@ -145,6 +145,7 @@ impl<'a> Draft<'a> {
     /// unchanged are omitted.
     pub(crate) fn finish(mut self, why: String, message: String) -> Result<Change, Refusal> {
         self.check_subsystems()?;
+        self.end_reused_names();
         self.update_lu_writer_levels();
         self.require_portals();
         self.require_extended_names()?;

@@ -291,8 +291,15 @@ impl LusMap {
     }
 
     /// Looks up an LU by its current name, falling back to former names. This is a linear scan.
+    ///
+    /// The map does not know the images that are no LUs. Before a command accepts a former name from a user, it must
+    /// check that no such image has the name.
     pub fn lu_named(&self, name: &LuName) -> Option<&Lu> {
-        self.lu_by_current_name(name).or_else(|| self.lus().find(|lu| lu.former_names.contains(name)))
+        self.lu_by_current_name(name).or_else(|| {
+            // Several LUs share a former name only if an earlier release has renamed them. It means none of them.
+            let mut renamed = self.lus().filter(|lu| lu.former_names.contains(name));
+            renamed.next().filter(|_| renamed.next().is_none())
+        })
     }
 
     /// Looks up an LU by its current name only.

@@ -1,12 +1,14 @@
 //! LU changes: `lus lu create|add|access|limit|rm`, and resizing of `ram:` and `null:` LUs.
 
 mod image;
+mod names;
 mod place;
 
 pub use image::{
     FoundImage, abandon_migration, check_not_migrating, expire_migration_hold, finish_migration, migrate,
     reacquire, record_names, release, resume_during_migration, revert_to_source,
 };
+pub use names::end_former_name;
 pub use place::{move_to, pin, unpin};
 
 mod settings;

@@ -24,6 +24,7 @@ mod identity;
 mod info;
 mod migrate;
 mod mirror;
+mod names;
 mod observe;
 mod op_command;
 mod operation;
@@ -45,6 +46,7 @@ mod zeroes;
 
 pub(crate) use former::{default_wwn_of, wwn_of};
 pub(crate) use identity::Identity;
+pub(crate) use names::{current_name, update_names};
 pub(crate) use release::found_in;
 pub(crate) use rm::remove_unmapped;
 pub(crate) use shape::Shape;
@@ -158,8 +160,8 @@ const MIGRATE_EXAMPLES: &str = "Examples:\
 
 const RENAME_EXAMPLES: &str = "Examples:\
  \n    lus lu rename rbd/web1 rbd/shop1\
- \n\nHosts are not affected, because they identify the disk by its WWN and serial number. Most `lus` commands \
- still accept the old name.";
+ \n\nHosts are not affected, because they identify the disk by its WWN and serial number. Commands other than \
+ `lus lu rm` and `lus lu trash` still accept the old name, until another disk or image has had it.";
 
 const TRASH_EXAMPLES: &str = "Examples:\
  \n    lus lu trash rbd/web1\

@@ -53,11 +53,12 @@ fn main() -> ExitCode {
         .clone()
         .try_get_matches_from(given)
         .and_then(|matches| Ok((Cli::from_arg_matches(&matches)?, matches)));
-    let (cli, matches) = match parsed {
+    let (mut cli, matches) = match parsed {
         Ok(parsed) => parsed,
         Err(error) => return print_usage(usage::render_error(&root, &words, &error)),
     };
-    let done = if if_exists::is_given(&matches) { if_exists::ignore_missing(run(&cli)) } else { run(&cli) };
+    let done = run(&mut cli);
+    let done = if if_exists::is_given(&matches) { if_exists::ignore_missing(done) } else { done };
     let done = done.and_then(|reply| {
         let printed = reply.print(cli.global.format);
         printed.map_err(|error| Failure::new(Errno::EIO, format!("stdout: {error}")))?;
@@ -112,11 +113,11 @@ fn version_reply() -> Reply {
     Reply::data(text, json)
 }
 
-fn run(cli: &Cli) -> Result<Reply> {
+fn run(cli: &mut Cli) -> Result<Reply> {
     if cli.global.version {
         return Ok(Reply::text(version().0));
     }
-    let command = match (&cli.command, cli.global.status) {
+    let command = match (&mut cli.command, cli.global.status) {
         (Some(Command::Completion(args)), _) => return Ok(args.run(args::command())),
         (Some(Command::Version), _) => return Ok(version_reply()),
         (Some(Command::Schema), _) => return Ok(spec::schema()),
@@ -136,7 +137,8 @@ fn run(cli: &Cli) -> Result<Reply> {
     reply
 }
 
-async fn with_session(global: &Global, command: Option<&Command>) -> Result<Reply> {
+async fn with_session(global: &Global, mut given: Option<&mut Command>) -> Result<Reply> {
+    let command = given.as_deref();
     timeout::enforce(global, command);
     if let Some(Command::Init) = command {
         return init::run(global).await;
@@ -154,6 +156,11 @@ async fn with_session(global: &Global, command: Option<&Command>) -> Result<Repl
     if let Some(Command::Api(args)) = command {
         return args.run(session).await;
     }
+    let named = match &mut given {
+        Some(command) => lu::update_names(&session, command).await,
+        None => Ok(()),
+    };
+    let command = given.as_deref();
     if global.require_ack
         && let Err(failure) = impact::check_revocable(&session, command).await
     {
@@ -161,7 +168,10 @@ async fn with_session(global: &Global, command: Option<&Command>) -> Result<Repl
         return Err(failure);
     }
     let connected = ConnectedHosts::before(&session, command).await;
-    let mut reply = execute(&session, command, global.format).await;
+    let mut reply = match named {
+        Ok(()) => execute(&session, command, global.format).await,
+        Err(failure) => Err(failure),
+    };
     // With `--if-exists`, an absent object counts as removed.
     let has_ended = reply.as_ref().err().is_none_or(|failure| failure.kind == Kind::Absent);
     if has_ended && global.require_ack {

@@ -107,7 +107,7 @@ pub(crate) struct Mapping {
     target: Iqn,
     /// Logical unit name
     #[arg(value_name = "LU")]
-    pub(super) lu: LuName,
+    pub(crate) lu: LuName,
     /// Logical unit number (0 to 16383); in an NVMe subsystem, the namespace ID (from 1)
     #[arg(long, value_name = "N")]
     lun: Option<Lun>,

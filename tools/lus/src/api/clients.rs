@@ -47,7 +47,7 @@ pub(super) async fn lun(
     fields: &Fields,
 ) -> Result<ApiResponse> {
     let (target, host) = (iqn(target)?, parse_host(host)?);
-    let disk: LuName = fields.required("disk")?;
+    let disk = crate::lu::current_name(session, &fields.required("disk")?).await?;
     if method == Method::Delete {
         let changed = session
             .change(|map, origin| mappings::unmap_from_host(map, origin, &target, &host, &disk))
@@ -80,7 +80,10 @@ pub(super) async fn group(
     if method == Method::Delete {
         return Ok(remove(session, group, LunsOnLeave::Keep, true).await?.into_reply().into());
     }
-    let (hosts, disks): (Vec<Iqn>, Vec<LuName>) = (fields.list("members")?, fields.list("disks")?);
+    let (hosts, mut disks): (Vec<Iqn>, Vec<LuName>) = (fields.list("members")?, fields.list("disks")?);
+    for disk in &mut disks {
+        *disk = crate::lu::current_name(session, disk).await?;
+    }
     if hosts.iter().any(mappings::is_placeholder) {
         return Err(placeholder_error());
     }

@@ -41,6 +41,7 @@ async fn change(session: &Session, lu: LuName, fields: &Fields) -> Result<ApiRes
         Some("create") => create(session, lu, size, fields).await,
         Some("resize") => {
             let size = size.ok_or_else(|| Failure::invalid("the field 'size' is missing"))?;
+            let lu = crate::lu::current_name(session, &lu).await?;
             Ok(LuCommand::Resize { lu, size, really: Really { yes: false } }.run(session).await?.into())
         }
         Some("reconfigure") => {

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use lus_map::{LuName, Lun, Subject};
+use lus_map::{Lun, Subject};
 
 use super::gateway::{GATEWAY, ip_list};
 use super::info::iqn;
@@ -77,7 +77,7 @@ pub(super) async fn lun(
     fields: &Fields,
 ) -> Result<ApiResponse> {
     let target = iqn(target)?;
-    let disk: LuName = fields.required("disk")?;
+    let disk = crate::lu::current_name(session, &fields.required("disk")?).await?;
     if method == Method::Delete {
         let changed =
             session.change(|map, origin| mappings::remove_from_target(map, origin, &target, &disk)).await?;

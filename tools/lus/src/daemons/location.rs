@@ -76,7 +76,7 @@ pub(crate) enum LocationCommand {
 pub(crate) struct ScopeArgs {
     /// One logical unit
     #[arg(long, value_name = "LU")]
-    lu: Option<LuName>,
+    pub(crate) lu: Option<LuName>,
     /// All present and future logical units of this pool that have no location of their own
     #[arg(long, value_name = "POOL")]
     pool: Option<String>,

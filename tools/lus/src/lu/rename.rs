@@ -54,6 +54,9 @@ pub(super) async fn rename(session: &Session, name: &LuName, new: &LuName) -> Re
         .change(|map, origin| change::lu::record_names(map, origin, std::slice::from_ref(&found)))
         .await?;
     match changed.map.lu(&lu.id) {
+        Some(lu) if lu.backend.is_named(new) && name == new => {
+            Ok(Reply::done(format!("logical unit '{new}' already has that name")))
+        }
         Some(lu) if lu.backend.is_named(new) => {
             Ok(Reply::done(format!("logical unit '{name}' is called '{new}'")))
         }

@@ -32,7 +32,7 @@ const RM_EXAMPLES: &str = "Examples:\
 pub(crate) struct ScopeArgs {
     /// Logical unit
     #[arg(value_name = "LU")]
-    lu: Option<LuName>,
+    pub(super) lu: Option<LuName>,
     /// Disk group, instead of a logical unit
     #[arg(long, value_name = "GROUP")]
     group: Option<GroupName>,

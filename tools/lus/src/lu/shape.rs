@@ -26,7 +26,7 @@ pub(crate) struct Shape {
     /// Copy the block sizes, vendor, product, zero detection, object size and data pool from this logical unit, unless set by other
     /// options
     #[arg(long, value_name = "LU")]
-    like: Option<LuName>,
+    pub(super) like: Option<LuName>,
 }
 
 /// Parses the value of `--object-size`.

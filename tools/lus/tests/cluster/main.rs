@@ -8,6 +8,7 @@ mod connected;
 mod explanations;
 mod if_exists;
 mod input;
+mod names;
 mod nvme;
 mod object_size;
 mod protections;

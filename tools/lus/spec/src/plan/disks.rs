@@ -40,7 +40,14 @@ impl<'a> Disks<'a> {
     /// # Errors
     /// An entry has another identity than its LU.
     pub fn new(spec: &'a Spec, map: &'a LusMap) -> Result<Self> {
-        let former = map.lus().flat_map(|lu| lu.former_names.iter().map(move |name| (name.clone(), lu)));
+        // As in `LusMap::lu_named`, a former name of several LUs means none of them.
+        let mut former: HashMap<&LuName, Option<&Lu>> = HashMap::new();
+        for lu in map.lus() {
+            for name in &lu.former_names {
+                former.entry(name).and_modify(|holder| *holder = None).or_insert(Some(lu));
+            }
+        }
+        let former = former.into_iter().filter_map(|(name, lu)| Some((name.clone(), lu?)));
         let named: HashMap<LuName, &Lu> = former.chain(map.lus().map(|lu| (lu.name(), lu))).collect();
         let by_id = |disk: &Disk| disk.id.and_then(|id| map.lu(&id));
         let exact =

@@ -32,7 +32,7 @@ pub(crate) struct Volume {
     target: Iqn,
     /// Logical unit name
     #[arg(value_name = "LU")]
-    lu: LuName,
+    pub(crate) lu: LuName,
     /// Name of the claim; by default that of the logical unit, as in rbd-web1
     #[arg(long, value_name = "NAME", value_parser = parse_name)]
     claim: Option<String>,

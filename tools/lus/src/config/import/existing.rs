@@ -28,7 +28,8 @@ pub(super) fn skip_renamed(plan: &mut Plan, map: &LusMap) {
     let renamed = plan.disks.iter().filter_map(|(image, disk)| {
         let (name, holder) = (LuName::Rbd(image.clone()), holders.get(&disk.wwn)?);
         let why = format!("the file is out of date: the disk with this WWN is now {}", holder.name());
-        (holder.name() != name && holder.former_names.contains(&name)).then(|| (image.clone(), why))
+        let was_its_name = || holder.former_names.contains(&name) || map.lu_by_current_name(&name).is_some();
+        (holder.name() != name && was_its_name()).then(|| (image.clone(), why))
     });
     plan.remove_disks(renamed.collect());
 }

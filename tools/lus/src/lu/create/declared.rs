@@ -331,15 +331,11 @@ async fn remove_leftover(pool: &Pool, spec: &ImageSpec) -> Result<()> {
 
 /// Refuses an entry without an ID that uses a former name of `lu`, if another image has that name now.
 pub(crate) async fn check_former_name(session: &Session, disk: &Disk, lu: &Lu) -> Result<()> {
-    let LuName::Rbd(spec) = &disk.name else { return Ok(()) };
-    if disk.id.is_some() || disk.name == lu.name() {
-        return Ok(());
-    }
-    let pool = match image::pool(&session.cluster, spec).await {
-        Err(failure) if failure.errno == Errno::ENOENT => return Ok(()),
-        pool => pool?,
-    };
-    if pool.image_id(spec.image()).await?.is_none() {
+    let spec = &disk.name;
+    if disk.id.is_some()
+        || *spec == lu.name()
+        || !crate::lu::names::is_another_image(session, spec, lu).await?
+    {
         return Ok(());
     }
     let (now, add) = (lu.name(), lus_map::command!("lus lu add {}", spec));

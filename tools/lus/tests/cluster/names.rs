@@ -1,0 +1,63 @@
+//! Tests that a disk's former name never leads a command to the wrong disk.
+
+use crate::support::{Fixture, IMAGES, rbd, unique};
+
+const TARGET: &str = "iqn.2026-11.com.example:store";
+const REALLY: &str = "--yes-i-really-mean-it";
+
+/// Creates a disk with a snapshot and renames it. Returns its old and its new name.
+fn renamed_disk(f: &Fixture) -> [String; 2] {
+    let [old, new] = ["old", "new"].map(|kind| format!("{IMAGES}/{}", unique(kind)));
+    f.lus(&format!("lu create {old} 8M")).message();
+    f.lus(&format!("lu snap create {old} monday")).message();
+    f.lus(&format!("lu rename {old} {new}")).message();
+    [old, new]
+}
+
+fn remove(f: &Fixture, disk: &str) {
+    assert!(f.lus(&format!("lu snap purge {disk}")).message().starts_with("1 snapshot of"));
+    f.lus(&format!("lu rm {disk} {REALLY}")).message();
+}
+
+#[test]
+fn reply_to_a_former_name_names_the_disk_that_was_changed() {
+    let f = Fixture::new();
+    let [old, new] = renamed_disk(&f);
+    f.lus(&format!("target create {TARGET}")).message();
+    for line in [
+        format!("lun map {TARGET} {old}"),
+        format!("lun unmap {TARGET} {old}"),
+        format!("lu access {old} read-write"),
+        format!("lu limit {old} --iops 50"),
+        format!("lu rename {old} {new}"),
+    ] {
+        let output = f.lus(&line);
+        let (note, reply) = output.message().split_once('\n').unwrap();
+        assert_eq!(note, format!("logical unit '{old}' is now called '{new}'"));
+        assert!(reply.contains(&new) && !reply.contains(&old), "{line}: {reply}");
+    }
+    remove(&f, &new);
+}
+
+#[test]
+fn former_name_ends_for_good_when_an_image_takes_it() {
+    let f = Fixture::new();
+    let [old, new] = renamed_disk(&f);
+    f.lus(&format!("target create {TARGET}")).message();
+    rbd(&format!("create {old} --size 8M"));
+    let refused = f.lus(&format!("lun map {TARGET} {old}"));
+    assert!(refused.failure(2).contains(&format!("now called {new}")), "{refused:?}");
+    rbd(&format!("rm --no-progress {old}"));
+    f.lus(&format!("lu snap purge {old}")).failure(2);
+    remove(&f, &new);
+}
+
+#[test]
+fn former_name_ends_for_good_when_another_disk_takes_it() {
+    let f = Fixture::new();
+    let [old, new] = renamed_disk(&f);
+    f.lus(&format!("lu create {old} 8M")).message();
+    f.lus(&format!("lu rm {old} {REALLY}")).message();
+    f.lus(&format!("lu snap purge {old}")).failure(2);
+    remove(&f, &new);
+}
