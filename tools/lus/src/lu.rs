@@ -55,6 +55,7 @@ use clap::Subcommand;
 use lus_map::{DaemonId, LuName, change};
 
 use crate::cli::error::Result;
+use crate::cli::fail_if_exists::FailIfExists;
 use crate::cli::limits::LimitArgs;
 use crate::cli::options::{Really, Switch, daemon_id};
 use crate::cli::output::Reply;
@@ -172,7 +173,7 @@ const TRASH_EXAMPLES: &str = "Examples:\
 
 const CLONE_EXAMPLES: &str = "Examples:\
  \n    lus lu clone rbd/web1@monday rbd/web2\
- \n    lus lu clone rbd/web1 rbd/web2          clone the current contents\
+ \n    lus lu clone rbd/web1 rbd/web2 --fail-if-exists      clone the current contents\
  \n    lus lu clone rbd/gold@v1 rbd/vm1 --object-size 1M\
  \n\nThe clone is a separate disk with its own WWN and serial number. It inherits the source's block size, \
  vendor, product and zero detection. A clone in the same pool as its source also inherits the data pool. \
@@ -257,6 +258,8 @@ pub(crate) enum LuCommand {
         identity: Identity,
         #[command(flatten)]
         shape: shape::Shape,
+        #[command(flatten)]
+        if_exists: FailIfExists,
     },
     /// Add an existing RBD image as a logical unit
     #[command(after_long_help = ADD_EXAMPLES)]
@@ -266,6 +269,8 @@ pub(crate) enum LuCommand {
         lu: LuName,
         #[command(flatten)]
         identity: Identity,
+        #[command(flatten)]
+        if_exists: FailIfExists,
     },
     /// List logical units
     #[command(after_long_help = LS_EXAMPLES)]
@@ -438,6 +443,8 @@ pub(crate) enum LuCommand {
         /// [default: the parent's object size]
         #[arg(long, value_name = "SIZE", value_parser = shape::object_size)]
         object_size: Option<Size>,
+        #[command(flatten)]
+        if_exists: FailIfExists,
     },
     /// Make a clone independent of its parent
     #[command(after_long_help = FLATTEN_EXAMPLES)]
@@ -497,10 +504,12 @@ impl LuCommand {
 
     async fn execute(&self, session: &Session) -> Result<Reply> {
         match self {
-            Self::Create { lu, size, identity, shape } => {
-                create::create(session, lu, *size, identity, shape).await
+            Self::Create { lu, size, identity, shape, if_exists } => {
+                if_exists.check(create::create(session, lu, *size, identity, shape).await?)
             }
-            Self::Add { lu, identity } => create::add(session, lu, identity).await,
+            Self::Add { lu, identity, if_exists } => {
+                if_exists.check(create::add(session, lu, identity).await?)
+            }
             Self::Ls => info::list(session).await,
             Self::Info { lu } => info::info(session, lu).await,
             Self::Move { lu, daemon, really } => place::move_to(session, lu, daemon, really.yes).await,
@@ -530,8 +539,10 @@ impl LuCommand {
             Self::Group(command) => command.run(session).await,
             Self::Schedule(command) => command.run(session).await,
             Self::Op(command) => command.run(session).await,
-            Self::Clone { source, new, data_pool, object_size } => {
-                clone::clone(session, source, new, data_pool.as_deref(), *object_size).await
+            Self::Clone { source, new, data_pool, object_size, if_exists } => {
+                let cloned =
+                    clone::clone(session, source, new, data_pool.as_deref(), *object_size, *if_exists);
+                if_exists.check(cloned.await?)
             }
             Self::Flatten { lu } => flatten::flatten(session, lu).await,
             Self::Rename { lu, new } => rename::rename(session, lu, new).await,

@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 use crate::access::auth::{self, TargetAuth};
 use crate::access::lun::{lun_json, lun_rows};
 use crate::cli::error::{Failure, Result};
+use crate::cli::fail_if_exists::{FailIfExists, creation};
 use crate::cli::options::{Really, Switch};
 use crate::cli::output::{Reply, count};
 use crate::cli::table::{Align, Column, table};
@@ -60,6 +61,8 @@ pub(crate) enum TargetCommand {
         /// Model of an NVMe subsystem, up to 40 characters [default: Ceph LUS]
         #[arg(long, value_name = "TEXT")]
         model: Option<String>,
+        #[command(flatten)]
+        if_exists: FailIfExists,
     },
     /// List targets
     Ls,
@@ -106,23 +109,8 @@ impl TargetCommand {
     /// Runs the subcommand.
     pub(crate) async fn run(&self, session: &Session) -> Result<Reply> {
         match self {
-            Self::Create { target, open, serial: None, model: None } => {
-                let changed =
-                    session.change(|map, origin| change::target::create(map, origin, target, *open)).await?;
-                Ok(changed.into_reply())
-            }
-            Self::Create { target, open, serial, model } => {
-                // An existing subsystem keeps the value that is not given.
-                let map = session.map_if_any().await?;
-                let current = map.and_then(|map| Some(map.target(target)?.subsystem_identity()));
-                let identity = current
-                    .unwrap_or_else(|| SubsystemIdentity::default_for(target))
-                    .with(serial.as_deref(), model.as_deref());
-                let identity = identity.map_err(|bad| Failure::invalid(bad.to_string()))?;
-                Ok(session
-                    .change(|map, origin| create_subsystem(map, origin, target, *open, &identity))
-                    .await?
-                    .into_reply())
+            Self::Create { target, open, serial, model, if_exists } => {
+                create(session, target, *open, (serial.as_deref(), model.as_deref()), *if_exists).await
             }
             Self::Ls => Ok(list(session.map_if_any().await?.as_deref())),
             Self::Info { target } => {
@@ -148,6 +136,34 @@ impl TargetCommand {
             Self::Auth(command) => command.run(session).await,
         }
     }
+}
+
+async fn create(
+    session: &Session,
+    target: &Iqn,
+    open: bool,
+    (serial, model): (Option<&str>, Option<&str>),
+    if_exists: FailIfExists,
+) -> Result<Reply> {
+    let current = session.map_if_any().await?.and_then(|map| Some(map.target(target)?.subsystem_identity()));
+    let found = format!("target '{target}' already exists");
+    if current.is_some() {
+        if_exists.refuse(&found)?;
+    }
+    // An existing subsystem keeps the value that is not given.
+    let identity =
+        current.clone().unwrap_or_else(|| SubsystemIdentity::default_for(target)).with(serial, model);
+    let changed = if serial.is_none() && model.is_none() {
+        session.change(|map, origin| change::target::create(map, origin, target, open)).await?
+    } else {
+        let identity = identity.map_err(|bad| Failure::invalid(bad.to_string()))?;
+        session.change(|map, origin| create_subsystem(map, origin, target, open, &identity)).await?
+    };
+    // A concurrent command may have created it since the check above.
+    if !changed.modified {
+        if_exists.refuse(found)?;
+    }
+    Ok(creation(current.is_some() || !changed.modified, changed.message))
 }
 
 /// Creates a subsystem and sets its identity in one epoch, so that no host sees the default identity.

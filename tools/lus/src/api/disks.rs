@@ -71,9 +71,9 @@ async fn create(session: &Session, lu: LuName, size: Option<Size>, fields: &Fiel
     fields.flag("create_image")?;
     let command = match size {
         Some(size) if !is_leftover_image(session, &lu, size).await? => {
-            LuCommand::Create { lu, size, identity, shape: Shape::default() }
+            LuCommand::Create { lu, size, identity, shape: Shape::default(), if_exists: Default::default() }
         }
-        _ => LuCommand::Add { lu, identity },
+        _ => LuCommand::Add { lu, identity, if_exists: Default::default() },
     };
     let made = command.run(session).await.map_err(|failure| match failure.errno {
         Errno::ENOENT if size.is_none() => {

@@ -39,7 +39,16 @@ pub(super) async fn target(
     if session.load_or_create_map().await?.target(&target).is_some() {
         return Ok(ApiResponse::done(format!("target '{target}' already exists")));
     }
-    Ok(TargetCommand::Create { target, open: false, serial: None, model: None }.run(session).await?.into())
+    Ok(TargetCommand::Create {
+        target,
+        open: false,
+        serial: None,
+        model: None,
+        if_exists: Default::default(),
+    }
+    .run(session)
+    .await?
+    .into())
 }
 
 /// Handles `api/gateway/{target}/{gateway}`. Validates the request but changes nothing: every LUS daemon serves every

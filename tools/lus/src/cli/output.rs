@@ -36,6 +36,8 @@ pub(crate) struct Reply {
     json: Option<Value>,
     /// Messages for stderr, one per line, printed in every format.
     notes: Vec<String>,
+    /// Further messages for stderr, which explain the plain text. JSON has their facts as data, and omits them.
+    hints: Vec<String>,
     /// A failure to report on stderr and in the exit code after the data is printed, as when `ok-to-stop` answers no.
     refusal: Option<Failure>,
 }
@@ -80,6 +82,13 @@ impl Reply {
         self
     }
 
+    /// Adds a message for stderr that is printed only with the plain format.
+    #[must_use]
+    pub(crate) fn hint(mut self, message: impl Into<String>) -> Self {
+        self.hints.push(message.into());
+        self
+    }
+
     /// Makes the command fail after printing its data. Used by checks whose exit code scripts test.
     #[must_use]
     pub(crate) fn with_failure(self, refusal: Failure) -> Self {
@@ -111,7 +120,6 @@ impl Reply {
     }
 
     /// The JSON output.
-    #[cfg(test)]
     pub(crate) fn json(&self) -> &Value {
         self.json.as_ref().unwrap_or(&Value::Null)
     }
@@ -144,7 +152,7 @@ impl Reply {
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe => false,
             result => result.map(|()| true)?,
         };
-        for note in &self.notes {
+        for note in self.notes.iter().chain(self.hints.iter().filter(|_| format == Format::Plain)) {
             print_stderr(note);
         }
         Ok(is_open)

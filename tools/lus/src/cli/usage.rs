@@ -299,7 +299,7 @@ mod tests {
         }
     }
 
-    const CREATE: &str = "target create <target> [--open] [--serial <text>] [--model <text>] :  create an iSCSI target or an NVMe subsystem\nError EINVAL: invalid command\n";
+    const CREATE: &str = "target create <target> [--open] [--serial <text>] [--model <text>] [--fail-if-exists] :  create an iSCSI target or an NVMe subsystem\nError EINVAL: invalid command\n";
 
     #[test]
     fn syntax_errors_show_the_problem_and_the_usage() {
@@ -326,7 +326,7 @@ mod tests {
             invalid("lu create rbd/x 10X --wwn 1"),
             "Invalid command: invalid size '10X': the units are B, K, M, G, T, P and E, or KiB and so on: powers of 1024, as for rbd\n\
              lu create <lu> <size> [--block-size 512|4096] [--physical-block-size 512|4096|16384|65536] [--wwn <hex>] \
-             [--serial <text>] [--vendor <text>] [--product <text>] [--read-only] [--detect-zeroes] [--object-size <size>] [--data-pool <pool>] [--like <lu>] :  \
+             [--serial <text>] [--vendor <text>] [--product <text>] [--read-only] [--detect-zeroes] [--object-size <size>] [--data-pool <pool>] [--like <lu>] [--fail-if-exists] :  \
              create an RBD image and add it as a logical unit\nError EINVAL: invalid command\n"
         );
         assert_eq!(
@@ -343,7 +343,7 @@ mod tests {
     #[test]
     fn unknown_command_lists_the_closest_matches() {
         let targets = "no valid command found; 9 closest matches:\n\
-                       target create <target> [--open] [--serial <text>] [--model <text>]\n\
+                       target create <target> [--open] [--serial <text>] [--model <text>] [--fail-if-exists]\n\
                        target ls\n\
                        target info <target>\n\
                        target rm <target> [--yes-i-really-mean-it] [--if-exists]\n\

@@ -216,6 +216,11 @@ impl Session {
         self.claimed.as_ref().ok_or_else(|| unclaimed().with_kind(Kind::Unclaimed))
     }
 
+    /// Whether this command has made an earlier attempt, which was fenced and may have done the work.
+    pub(crate) fn is_repeated(&self) -> bool {
+        self.claimed.as_ref().is_some_and(|claimed| claimed.is_repeated)
+    }
+
     /// The options that the client was created with.
     pub(crate) fn options(&self) -> &ClusterOptions {
         &self.options

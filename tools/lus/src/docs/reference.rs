@@ -30,6 +30,7 @@ const CONVENTIONS: &str = "\
 | stdout | data: plain text, `-f json` on one line, `-f json-pretty` indented |
 | stderr | messages such as `target 'iqn...' created`, and errors |
 | success | exit code 0, also when a command that creates or sets something is repeated: `target 'iqn...' already exists` |
+| already created | a repeated `create`, `clone` or `lu add` keeps the older object, and its JSON has `\"existed\": true`; with `--fail-if-exists` it fails with EEXIST |
 | already removed | a second `rm` or `unmap` fails with ENOENT; with `--if-exists` it succeeds |
 | failure | `Error ENOENT: no such target iqn...`; the exit code is the error number, here 2 |
 | bad syntax | `Invalid command: ...`, the command's usage, `Error EINVAL: invalid command`; exit code 22 |
@@ -46,7 +47,7 @@ Exit codes that scripts may need to distinguish:
 | 11 | EAGAIN | a concurrent change interfered, or a group snapshot could not be taken in time; with `--require-ack`, a daemon has not acknowledged; repeat the command |
 | 13 | EACCES | this client or the daemons lack the required cephx capabilities |
 | 16 | EBUSY | [another operation](operations.md#commands-that-overlap) conflicts with the command; the disk is mapped, pinned or locked by another client; the target, host or group to remove is in use; the daemon is still up, or no other daemon can take over its disks; an upgrade is in progress |
-| 17 | EEXIST | the object exists with different settings; the LUN, WWN or serial number is already in use |
+| 17 | EEXIST | the object exists, and either has different settings or `--fail-if-exists` was given; the LUN, WWN or serial number is already in use |
 | 21 | EISDIR | the file to write is a directory |
 | 22 | EINVAL | bad syntax or an invalid value |
 | 28 | ENOSPC | the pool has too little free space for a migration, a flatten, a rollback or new images |

@@ -16,6 +16,7 @@ use super::release::{LU_ID_KEY, ROLLBACK};
 use super::snap::snapshot_name;
 use super::{Identity, create, former};
 use crate::cli::error::{Failure, Result};
+use crate::cli::fail_if_exists::{FailIfExists, creation};
 use crate::cli::output::Reply;
 use crate::cli::size::Size;
 use crate::cluster::session::Session;
@@ -60,6 +61,7 @@ pub(super) async fn clone(
     new: &LuName,
     data_pool: Option<&str>,
     object_size: Option<Size>,
+    if_exists: FailIfExists,
 ) -> Result<Reply> {
     let LuName::Rbd(spec) = new else {
         return Err(Failure::invalid(format!("{new} is not an image name: name the clone POOL/IMAGE")));
@@ -78,8 +80,12 @@ pub(super) async fn clone(
             return Err(Failure::new(Errno::EEXIST, why));
         };
         check_object_size(&pool, spec, &id, object_size).await?;
+        let existed = !session.is_repeated();
+        if existed {
+            if_exists.refuse(format!("image {spec} already exists: an earlier command has cloned it"))?;
+        }
         session.claimed()?;
-        return register_clone(session, &disk, &snapshot, &pool, spec).await;
+        return register_clone(session, &disk, &snapshot, (&pool, spec), existed).await;
     }
     let chain = disk.chain().await?;
     image::check_inherited_options(&pool, spec, (&disk.spec, &chain.header)).await?;
@@ -232,19 +238,19 @@ async fn create_clone(
         return Err(Failure::not_found(format!("no such image {}", disk.spec)));
     };
     disk.pool.clone_image(&parent, snapshot, pool, spec.image(), Some(options)).await?;
-    match register_clone(session, disk, snapshot, pool, spec).await {
+    match register_clone(session, disk, snapshot, (pool, spec), false).await {
         Ok(reply) => Ok(image::template_warning(spec).into_iter().fold(reply, Reply::note)),
         Err(failure) => Err(create::undo(session, pool, spec, failure).await),
     }
 }
 
-/// Adds a new clone to the map as an LU.
+/// Adds a clone to the map as an LU. `existed` tells that an earlier command has made its image.
 async fn register_clone(
     session: &Session,
     disk: &Disk,
     snapshot: &str,
-    pool: &Pool,
-    spec: &ImageSpec,
+    (pool, spec): (&Pool, &ImageSpec),
+    existed: bool,
 ) -> Result<Reply> {
     // Check the parent's metadata for a marker that it is being flattened. During a LUS upgrade, the map does not list
     // running flattens. A flatten sets the marker before it lists clones. So if a clone and a flatten race, at least
@@ -270,7 +276,7 @@ async fn register_clone(
     let identity = Identity { settings, ..Identity::default() }.or_like(&disk.lu);
     let changed = create::register_lu(session, pool, spec, &identity).await?;
     let said = format!("logical unit '{spec}' cloned from '{}@{snapshot}'", disk.spec);
-    Ok(create::reply(&changed, &LuName::Rbd(spec.clone()), said))
+    Ok(create::reply(&changed, &LuName::Rbd(spec.clone()), existed, said))
 }
 
 /// Handles the case that an LU with the clone's name already exists. Succeeds if that LU is the requested clone.
@@ -290,7 +296,12 @@ async fn existing(
     match is_it {
         true => {
             check_object_size(&there.pool, &there.spec, &there.image_id, object_size).await?;
-            Ok(Reply::done(format!("logical unit '{new}' already exists")))
+            Ok(match session.is_repeated() {
+                true => creation(false, format!("logical unit '{new}' cloned from '{source}'")),
+                false => {
+                    creation(true, format!("logical unit '{new}' already exists, made {}", there.lu.created))
+                }
+            })
         }
         false => Err(Failure::new(
             Errno::EEXIST,

@@ -77,7 +77,7 @@ impl LuCommand {
                     if shrinks(session, lu, size.0).await { Operation::Shrink } else { Operation::Grow };
                 (lu, operation, with_confirmation(command!("lus lu resize {} {}B", lu, size.0), really.yes))
             }
-            Self::Snap(SnapCommand::Create { lu, snapshot }) => {
+            Self::Snap(SnapCommand::Create { lu, snapshot, .. }) => {
                 (lu, Operation::Snapshot, command!("lus lu snap create {} {}", lu, snapshot))
             }
             Self::Snap(SnapCommand::Rm { lu, snapshot, force }) => (
@@ -95,7 +95,7 @@ impl LuCommand {
                 Operation::Rollback,
                 with_confirmation(command!("lus lu snap rollback {} {}", lu, snapshot), really.yes),
             ),
-            Self::Clone { source, new, data_pool, object_size } => {
+            Self::Clone { source, new, data_pool, object_size, .. } => {
                 let command = with_option(
                     command!("lus lu clone {} {}", source, new),
                     "--data-pool",
@@ -119,7 +119,7 @@ impl LuCommand {
 /// snapshot are sequences of single-disk commands, each with its own plan.
 async fn group_plan(session: &Session, command: &GroupCommand) -> Option<Plan> {
     let (group, operation, command) = match command {
-        GroupCommand::Snap(GroupSnapCommand::Create { group, snapshot }) => {
+        GroupCommand::Snap(GroupSnapCommand::Create { group, snapshot, .. }) => {
             (group, Operation::GroupSnapshot, command!("lus lu group snap create {} {}", group, snapshot))
         }
         GroupCommand::Snap(GroupSnapCommand::Rollback { group, snapshot, really }) => {

@@ -15,6 +15,7 @@ use super::release::{RELEASE_POLL, RELEASE_WAIT};
 use super::shape::Shape;
 use super::{Identity, takeover};
 use crate::cli::error::{Failure, Kind, Result};
+use crate::cli::fail_if_exists::creation;
 use crate::cli::output::Reply;
 use crate::cli::size::Size;
 use crate::cluster::session::{ChangeOutcome, Session};
@@ -40,7 +41,7 @@ pub(super) async fn create(
     };
     let ask = identity.add_request(backend);
     let changed = session.change(|map, origin| change::lu::add(map, origin, &ask)).await?;
-    Ok(reply(&changed, lu, created(&changed, lu)))
+    Ok(reply(&changed, lu, !changed.modified, created(&changed, lu)))
 }
 
 /// Returns the message for `lus lu create`: "created", or the message in `changed` if the LU already existed.
@@ -71,7 +72,7 @@ async fn create_rbd(
     match register_lu(session, &pool, spec, identity).await {
         Ok(changed) => Ok(image::template_warning(spec)
             .into_iter()
-            .fold(reply(&changed, &name, created(&changed, &name)), Reply::note)),
+            .fold(reply(&changed, &name, !changed.modified, created(&changed, &name)), Reply::note)),
         Err(failure) => Err(undo(session, &pool, spec, failure).await),
     }
 }
@@ -222,7 +223,7 @@ pub(super) async fn add(session: &Session, lu: &LuName, identity: &Identity) -> 
         .into_iter()
         .chain(encryption(&pool, spec).await)
         .chain(foreign_locks(session, &pool, &changed.map, lu).await?);
-    Ok(notes.fold(reply(&changed, lu, changed.message.clone()), Reply::note))
+    Ok(notes.fold(reply(&changed, lu, !changed.modified, changed.message.clone()), Reply::note))
 }
 
 /// Completes `identity` with the properties that `lus lu rm --keep-image` stored in the image.
@@ -304,12 +305,12 @@ async fn existing(
     let ask =
         AddLu { wwn: identity.wwn.clone().filter(|_| !is_same), ..identity.add_request(lu.backend.clone()) };
     let changed = session.change(|map, origin| change::lu::add(map, origin, &ask)).await?;
-    Ok(reply(&changed, &lu.name(), changed.message.clone()))
+    Ok(reply(&changed, &lu.name(), true, changed.message.clone()))
 }
 
 /// Builds the success reply, with a note if no daemon is up to serve the LU.
-pub(super) fn reply(changed: &ChangeOutcome, name: &LuName, said: String) -> Reply {
-    let reply = Reply::done(said);
+pub(super) fn reply(changed: &ChangeOutcome, name: &LuName, existed: bool, said: String) -> Reply {
+    let reply = creation(existed, said);
     let placed = changed.map.lu_named(name).and_then(|lu| changed.map.placement(&lu.id));
     match placed {
         Some(_) => reply,

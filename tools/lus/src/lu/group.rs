@@ -10,6 +10,7 @@ use lusd_ceph::Errno;
 use serde_json::{Value, json};
 
 use crate::cli::error::{Failure, Result};
+use crate::cli::fail_if_exists::FailIfExists;
 use crate::cli::options::Really;
 use crate::cli::output::{Reply, count};
 use crate::cli::size::Size;
@@ -79,6 +80,8 @@ pub(crate) enum GroupCommand {
         /// [default: the object size of each member]
         #[arg(long, value_name = "SIZE", value_parser = super::shape::object_size)]
         object_size: Option<Size>,
+        #[command(flatten)]
+        if_exists: FailIfExists,
     },
 }
 
@@ -96,8 +99,8 @@ impl GroupCommand {
                 .await?
                 .into_reply()),
             Self::Snap(command) => command.run(session).await,
-            Self::Clone { source: (group, snapshot), new, pool, object_size } => {
-                clone::clone(session, group, snapshot, new, pool.as_deref(), *object_size).await
+            Self::Clone { source: (group, snapshot), new, pool, object_size, if_exists } => {
+                clone::clone(session, group, snapshot, new, pool.as_deref(), *object_size, *if_exists).await
             }
         }
     }

@@ -131,7 +131,7 @@ pub(super) async fn migrate(
     }
     // This command is retrying because a daemon blocklisted its RADOS client, and the LU already uses the new image.
     // Use that image's current name, because it may have been renamed since the first attempt.
-    if session.claimed().is_ok_and(|claimed| claimed.is_repeated) && disk.has_moved() {
+    if session.is_repeated() && disk.has_moved() {
         to = disk.spec.clone();
     }
     let begun = disk.lu.migration.as_ref().and_then(|migration| migration.data_pool.clone());

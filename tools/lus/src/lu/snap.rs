@@ -13,6 +13,7 @@ use super::disk::Disk;
 use super::family;
 use super::hold::{self, HOLD_EXAMPLES, Tag};
 use crate::cli::error::{Failure, Kind, Result};
+use crate::cli::fail_if_exists::{FailIfExists, creation};
 use crate::cli::options::Really;
 use crate::cli::output::{Reply, count};
 use crate::cli::size::Size;
@@ -22,6 +23,9 @@ use crate::cluster::session::Session;
 
 const CREATE_EXAMPLES: &str = "Examples:\
  \n    lus lu snap create rbd/web1 monday\
+ \n    lus lu snap create rbd/web1@monday --fail-if-exists\
+ \n\nIf the snapshot exists, the command succeeds and leaves its older data. A script that may roll back to it should pass \
+ --fail-if-exists.\
  \n\nHosts can keep using the disk. The snapshot contains all completed writes, but no data that is still in the \
  hosts' caches. For a clean file system, freeze it first (fsfreeze).";
 
@@ -62,6 +66,8 @@ pub(crate) enum SnapCommand {
         /// Name of the new snapshot
         #[arg(value_name = "NAME", value_parser = snapshot_name)]
         snapshot: String,
+        #[command(flatten)]
+        if_exists: FailIfExists,
     },
     /// List the snapshots of a logical unit
     Ls {
@@ -137,7 +143,9 @@ impl SnapCommand {
     /// Runs the subcommand.
     pub(crate) async fn run(&self, session: &Session) -> Result<Reply> {
         match self {
-            Self::Create { lu, snapshot } => Disk::find(session, lu).await?.create(session, snapshot).await,
+            Self::Create { lu, snapshot, if_exists } => {
+                if_exists.check(Disk::find(session, lu).await?.create(session, snapshot).await?)
+            }
             Self::Ls { lu } => Ok(list(&Disk::find(session, lu).await?.snapshots().await?)),
             Self::Rm { lu, snapshot, force } => {
                 Disk::find(session, lu).await?.remove(session, snapshot, force.yes).await
@@ -193,21 +201,28 @@ impl Disk {
     /// EROFS if the holder of the image's lock rejects the request; EBUSY if the image has grown during an unfinished
     /// migration.
     pub(super) async fn create(&self, session: &Session, name: &str) -> Result<Reply> {
+        let spec = &self.spec;
+        let created = || creation(false, format!("snapshot '{spec}@{name}' created"));
+        let found = async || {
+            let made = Timestamp(self.snapshot(name).await?.created_us);
+            Ok(match session.is_repeated() {
+                true => created(),
+                false => creation(true, format!("snapshot '{spec}@{name}' already exists, made {made}")),
+            })
+        };
+        // This check precedes the first attempt, so a snapshot that only a repeated attempt finds is this command's.
+        if self.snapshots().await?.iter().any(|snapshot| snapshot.name == name) {
+            return found().await;
+        }
         session.claimed()?;
         self.check_not_grown_in_migration().await?;
         // In a full pool, librbd would take the snapshot and mark its object map as invalid.
-        if let Err(full) = self.pool.require_room().await {
-            self.snapshot(name).await.or(Err(full))?;
-        }
-        let spec = &self.spec;
+        self.pool.require_room().await?;
         let made =
             self.with(OpenMode::ReadWrite, async |image| Ok(image.create_snapshot(name).await)).await?;
         match made {
-            Ok(()) => Ok(Reply::done(format!("snapshot '{spec}@{name}' created"))),
-            Err(error) if error.is_exists() => {
-                let created = Timestamp(self.snapshot(name).await?.created_us);
-                Ok(Reply::done(format!("snapshot '{spec}@{name}' already exists, made {created}")))
-            }
+            Ok(()) => Ok(created()),
+            Err(error) if error.is_exists() => found().await,
             Err(error) => Err(self.refused(error)),
         }
     }
@@ -237,8 +252,7 @@ impl Disk {
     pub(super) async fn remove(&self, session: &Session, name: &str, force: bool) -> Result<Reply> {
         match self.snapshot(name).await {
             Ok(found) => self.remove_all(session, &[found], |_| false, force).await?,
-            Err(failure)
-                if failure.kind == Kind::Absent && session.claimed().is_ok_and(|it| it.is_repeated) => {}
+            Err(failure) if failure.kind == Kind::Absent && session.is_repeated() => {}
             Err(failure) => return Err(failure),
         }
         Ok(Reply::done(format!("snapshot '{}@{name}' removed", self.spec)))

@@ -205,7 +205,11 @@ fn rbd_disk_is_created_resized_removed_with_or_without_its_image_and_re_added() 
     assert_eq!(output.message(), format!("logical unit '{image}' created\n{NO_DAEMON}"));
     assert!(rbd(&format!("info {image}")).contains("exclusive-lock"));
     let again = f.lus(&format!("lu create {image} 64M --block-size 4096"));
-    assert_eq!(again.message(), format!("logical unit '{image}' already exists\n{NO_DAEMON}"));
+    assert!(
+        again
+            .message()
+            .starts_with(&format!("logical unit '{image}' already exists\n{NO_DAEMON}\nwarning: "))
+    );
     assert!(f.lus(&format!("lu create {image} 64M")).failure(17).contains("another block size"));
     assert!(
         f.lus(&format!("lu create {image} 65M --block-size 4096")).failure(17).contains("a size of 64 MiB")
@@ -267,7 +271,11 @@ fn rbd_disk_is_created_resized_removed_with_or_without_its_image_and_re_added() 
         format!("logical unit '{image}' added\n{NO_DAEMON}\nhosts see a new disk: before, it had the WWN ");
     assert!(added.message().starts_with(&start), "{added:?}");
     let again = f.lus(&format!("lu add {image}"));
-    assert_eq!(again.message(), format!("logical unit '{image}' already exists\n{NO_DAEMON}"));
+    assert!(
+        again
+            .message()
+            .starts_with(&format!("logical unit '{image}' already exists\n{NO_DAEMON}\nwarning: "))
+    );
     let removed = f.lus(&format!("lu rm {image} --yes-i-really-mean-it"));
     assert_eq!(removed.message(), format!("logical unit '{image}' removed"));
     assert_eq!(run(Command::new("rbd").args(["info", &image])).code, 2);

@@ -6,6 +6,7 @@ mod clones;
 mod commands;
 mod connected;
 mod explanations;
+mod fail_if_exists;
 mod if_exists;
 mod input;
 mod names;

@@ -6,6 +6,7 @@ use lusd_ceph::Errno;
 
 use super::snap::{find_group, find_set, member_disks, set_name};
 use crate::cli::error::{Failure, Result};
+use crate::cli::fail_if_exists::{FailIfExists, creation};
 use crate::cli::output::{Reply, print_stderr};
 use crate::cli::size::Size;
 use crate::cluster::image;
@@ -28,6 +29,7 @@ pub(super) async fn clone(
     new: &GroupName,
     pool: Option<&str>,
     object_size: Option<Size>,
+    if_exists: FailIfExists,
 ) -> Result<Reply> {
     let (map, _) = find_group(session, name).await?;
     let set = find_set(session, name, snapshot).await?;
@@ -63,6 +65,7 @@ pub(super) async fn clone(
                     format!("image {spec} already exists: choose another group name"),
                 ));
             }
+            if_exists.refuse(format!("clone {spec} already exists"))?;
             check_object_size(&into, &spec, &id, object_size).await?;
         } else {
             new_in.push(into);
@@ -77,11 +80,15 @@ pub(super) async fn clone(
             format!("disk group {new} already exists: choose another name"),
         ));
     }
+    if map.disk_group(new).is_some() {
+        if_exists.refuse(format!("disk group {new} already exists"))?;
+    }
+    let existed = new_in.len() < clones.len();
     free_space::require_new_images(session, "the group clone", &new_in).await?;
     for (source, new) in clones {
-        let reply =
-            Box::pin(LuCommand::Clone { source, new, data_pool: None, object_size }.run(session)).await?;
-        print_stderr(reply.joined_notes());
+        let command = LuCommand::Clone { source, new, data_pool: None, object_size, if_exists };
+        print_stderr(Box::pin(command.run(session)).await?.joined_notes());
     }
-    Ok(session.change(|map, origin| disk_group::add(map, origin, new, &names)).await?.into_reply())
+    let changed = session.change(|map, origin| disk_group::add(map, origin, new, &names)).await?;
+    if_exists.check(creation(existed, changed.message))
 }

@@ -13,6 +13,7 @@ use lusd_ceph::Errno;
 use serde_json::{Value, json};
 
 use crate::cli::error::{Failure, Kind, Result};
+use crate::cli::fail_if_exists::{EXISTED, FailIfExists};
 use crate::cli::options::Really;
 use crate::cli::output::{Reply, count, print_stderr};
 use crate::cli::table::{Align, Column, table};
@@ -29,6 +30,9 @@ const FULL_POOL_TIMEOUT: Duration = Duration::from_secs(3);
 
 const CREATE_EXAMPLES: &str = "Examples:\
  \n    lus lu group snap create db monday\
+ \n    lus lu group snap create db@monday --fail-if-exists\
+ \n\nIf the snapshot exists, the command succeeds and leaves its older data. A script that may roll back to it should pass \
+ --fail-if-exists.\
  \n\nThe daemons hold I/O on all members for about a second, and for 2.6 s at most. The snapshots contain what the disks \
  would after a power failure of the host. Every member must be served. If an owner changes or the hold runs out, the \
  command fails with EAGAIN, leaves no snapshot, and can be repeated.\
@@ -53,6 +57,8 @@ pub(crate) enum GroupSnapCommand {
         /// Name of the new snapshot
         #[arg(value_name = "NAME", value_parser = set_name)]
         snapshot: String,
+        #[command(flatten)]
+        if_exists: FailIfExists,
     },
     /// List the snapshots of a disk group
     Ls {
@@ -120,7 +126,9 @@ impl GroupSnapCommand {
     /// Runs the subcommand.
     pub(super) async fn run(&self, session: &Session) -> Result<Reply> {
         match self {
-            Self::Create { group, snapshot } => create(session, group, snapshot).await,
+            Self::Create { group, snapshot, if_exists } => {
+                if_exists.check(create(session, group, snapshot).await?)
+            }
             Self::Ls { group } => {
                 let (map, _) = find_group(session, group).await?;
                 Ok(list(&map, &all_sets(session, group).await?))
@@ -226,6 +234,7 @@ async fn create(session: &Session, name: &GroupName, snapshot: &str) -> Result<R
     let done = |set: &SnapshotSet, pause: Option<Duration>, message| {
         let mut json = entry(&map, set);
         json["pause_s"] = json!(pause.map(|pause| pause.as_secs_f64()));
+        json[EXISTED] = json!(pause.is_none() && !session.is_repeated());
         Reply::data("", json).note(message)
     };
     match find_set(session, name, snapshot).await {

@@ -256,8 +256,13 @@ impl Claim {
         let (object, name) = (self.subject.object(), LuName::Rbd(self.image.clone()));
         let watch = self.pool.watch(&object, WATCH_TIMEOUT).await?;
         responder.spawn(respond(self.pool.clone(), object.clone(), watch));
-        let create =
-            LuCommand::Create { lu: name.clone(), size: args.size, identity: Identity::default(), shape };
+        let create = LuCommand::Create {
+            lu: name.clone(),
+            size: args.size,
+            identity: Identity::default(),
+            shape,
+            if_exists: Default::default(),
+        };
         create.run(session).await?;
         let map = session.map().await?;
         let lu = map.lu_by_current_name(&name).ok_or_else(|| gone(&name))?;
