@@ -1,7 +1,9 @@
 //! `lus host`: manages the initiators that may log in to a target.
 
+pub(crate) mod authentication;
 mod connections;
 pub(crate) mod group;
+mod list;
 mod paths;
 mod portals;
 mod test;
@@ -11,26 +13,25 @@ use std::collections::BTreeSet;
 
 use clap::Subcommand;
 use lus_map::change::portals::RestrictionScope;
-use lus_map::{Host, Iqn, Login, LusMap, Subject, change};
+use lus_map::{Iqn, Login, LusMap, Origin, Subject, change};
 use lusd_ceph::Errno;
-use serde_json::{Value, json};
 
 use crate::access::auth::{self, HostAuth};
+use crate::access::host::authentication::KnownSecrets;
 use crate::access::host::group::GroupCommand;
 use crate::access::host::portals::PortalArgs;
 pub(crate) use crate::access::host::portals::format_networks;
-use crate::access::target::no_such_target;
 use crate::access::tls::HostTls;
 use crate::cli::error::{Failure, Result};
-use crate::cli::limits::{self, LimitArgs};
+use crate::cli::limits::LimitArgs;
 use crate::cli::options::Really;
-use crate::cli::output::Reply;
-use crate::cli::table::{Align, Column, table};
+use crate::cli::output::{Reply, first_few};
 use crate::cluster::session::Session;
 
 const ADD_EXAMPLES: &str = "\
 Examples:
     lus host add iqn.2026-11.com.example:store iqn.1994-05.com.redhat:web1
+    lus host add iqn.2026-11.com.example:store iqn.1998-01.com.vmware:esx1 iqn.1998-01.com.vmware:esx2
 
 To find a host's initiator name, see /etc/iscsi/initiatorname.iscsi on Linux, `iscsicli` or the \
 iSCSI Initiator's Configuration tab on Windows, or `esxcli iscsi adapter get` on ESXi. An NVMe host's name is in /etc/nvme/hostnqn.";
@@ -54,9 +55,21 @@ host that uses paths to two daemons can reach twice the limit. To limit a disk a
 const LS_EXAMPLES: &str = "\
 Examples:
     lus host ls iqn.2026-11.com.example:store
-    lus host ls                             hosts of all targets, and their paths
+    lus host ls                             the hosts of all targets, with a column TARGET
 
-A host counts as logged in to a daemon until it logs out explicitly. A crashed host stays listed, as having no path, until you run lus host forget.";
+AUTH is none, chap, dhchap or tls. It adds mutual if the target also proves a secret, and shared if the secret is that of \
+the whole target. A locked host needs a new secret or key. AUTH is unknown if you may not read the secrets.
+
+SINCE is the time since the host logged in or out, and DAEMONS are those that it is connected to. STATE is one of:
+
+    connected    the host has all its paths
+    degraded     it is connected, but lacks a path or has another problem
+    no-path      its connections ended without a logout; if it is permanently gone, see lus host forget
+    refused      a daemon has recently refused its login
+    logged-out   it has logged out
+    no-login     it has not logged in yet
+
+The details of any problem follow the table.";
 
 const FORGET_EXAMPLES: &str = "\
 Examples:
@@ -70,15 +83,15 @@ gone or has deleted its old devices: otherwise the host could write data meant f
 /// Subcommands of `lus host`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum HostCommand {
-    /// Allow an initiator to log in to a target
+    /// Allow initiators to log in to a target
     #[command(after_long_help = ADD_EXAMPLES)]
     Add {
         /// Target IQN or subsystem NQN
         #[arg(value_name = "IQN")]
         target: Iqn,
-        /// IQN or NQN of the host
-        #[arg(value_name = "INITIATOR_IQN")]
-        initiator: Iqn,
+        /// IQNs or NQNs of the hosts
+        #[arg(value_name = "INITIATOR_IQN", required = true, num_args = 1..)]
+        hosts: Vec<Iqn>,
     },
     /// Remove a host from a target
     #[command(after_long_help = RM_EXAMPLES)]
@@ -116,13 +129,13 @@ pub(crate) enum HostCommand {
         #[command(flatten)]
         really: Really,
     },
-    /// List the hosts of a target
+    /// List hosts with their authentication and their paths
     #[command(after_long_help = LS_EXAMPLES)]
     Ls {
         /// Target IQN or subsystem NQN [default: all targets, as with --all]
         #[arg(value_name = "IQN")]
         target: Option<Iqn>,
-        /// Show which daemons each host is logged in to, since when, and any path problems
+        /// Include the initiators that have logged in or were refused without having been added
         #[arg(long)]
         all: bool,
     },
@@ -180,11 +193,7 @@ impl HostCommand {
     /// Runs the subcommand.
     pub(crate) async fn run(&self, session: &Session) -> Result<Reply> {
         match self {
-            Self::Add { target, initiator } => {
-                let changed =
-                    session.change(|map, origin| change::host::add(map, origin, target, initiator)).await?;
-                Ok(changed.into_reply())
-            }
+            Self::Add { target, hosts } => add(session, target, hosts).await,
             Self::Rm { target, initiator, really } => {
                 let before = session.map_if_any().await?;
                 let had_tls = before.is_some_and(|map| map.host(target, initiator).is_some_and(|it| it.tls));
@@ -213,17 +222,7 @@ impl HostCommand {
             Self::Forget { target, initiator, really } => {
                 forget(session, target, initiator, really.yes).await
             }
-            Self::Ls { target, all } => {
-                let map = session.map_if_any().await?;
-                match (target, map.as_deref()) {
-                    (Some(target), map) if !all => list(map, target),
-                    (Some(target), map) if map.is_none_or(|map| map.target(target).is_none()) => {
-                        Err(no_such_target(target))
-                    }
-                    (target, Some(map)) => paths::list(session, map, target.as_ref()).await,
-                    (_, None) => Ok(Reply::data(String::new(), Vec::<Value>::new())),
-                }
-            }
+            Self::Ls { target, all } => list::run(session, target.as_ref(), *all).await,
             Self::Portals { target, initiator, portals } => {
                 portals.set(session, target, &RestrictionScope::Host(initiator.clone())).await
             }
@@ -280,92 +279,22 @@ async fn forget(session: &Session, target: &Iqn, initiator: &str, really: bool) 
     Ok(Reply::done(format!("host '{initiator}' of target '{target}' is forgotten")))
 }
 
-const COLUMNS: [Column; 3] = [("HOST", Align::Left), ("LUNS", Align::Right), ("CREATED", Align::Left)];
-
-fn list(map: Option<&LusMap>, target: &Iqn) -> Result<Reply> {
-    let map = map.filter(|map| map.target(target).is_some()).ok_or_else(|| no_such_target(target))?;
-    let hosts = || map.hosts(target).map(|host| (host, map.view(target, &host.initiator).count()));
-    let any = hosts().any(|(host, _)| !host.limits.is_none());
-    let grouped = hosts().any(|(host, _)| host.group.is_some());
-    let bound = hosts().any(|(host, _)| !map.portals_of(host).is_empty());
-    let restricted = hosts().any(|(host, _)| !host.allow.is_empty());
-    let has_tls = hosts().any(|(host, _)| host.tls);
-    let rows = hosts().map(|(host, luns)| {
-        let row = [host.initiator.to_string(), luns.to_string(), host.created.to_string()];
-        let group = host.group.as_ref().map_or("-", |group| group.as_str());
-        let group = grouped.then(|| group.to_owned());
-        let portals = bound.then(|| format_networks(map.portals_of(host)));
-        let allow = restricted.then(|| format_networks(&host.allow));
-        row.into_iter()
-            .chain(group)
-            .chain(portals)
-            .chain(allow)
-            .chain(has_tls.then(|| if host.tls { "required" } else { "-" }.to_owned()))
-            .chain(limits::cell(host.limits, any))
-            .collect()
-    });
-    let json = |(host, luns): (&Host, usize)| {
-        let mut json = json!({
-            "host": host.initiator,
-            "luns": luns,
-            "created": host.created,
-            "limits": host.limits,
-        });
-        if let Some(group) = &host.group {
-            json["group"] = json!(group);
+/// Adds all hosts in one map change, or none.
+async fn add(session: &Session, target: &Iqn, hosts: &[Iqn]) -> Result<Reply> {
+    let add_all = |map: &LusMap, origin: &Origin| {
+        let add_one = |map: &LusMap, origin: &Origin, host| change::host::add(map, origin, target, host);
+        if let [host] = hosts {
+            return add_one(map, origin, host);
         }
-        let portals = map.portals_of(host);
-        if !portals.is_empty() {
-            json["portals"] = json!(portals);
+        let mut messages = Vec::new();
+        for host in hosts {
+            messages.push(add_one(map, origin, host)?.message().to_owned());
         }
-        if !host.allow.is_empty() {
-            json["allow"] = json!(host.allow);
-        }
-        if host.tls {
-            json["tls"] = json!(true);
-        }
-        json
+        let why = format!("host add {target} {}", first_few(hosts.iter().map(Iqn::to_string)));
+        let each = hosts.iter().map(|host| move |map: &LusMap, origin: &Origin| add_one(map, origin, host));
+        change::together(map, origin, &why, &messages.join("\n"), each)
     };
-    let json: Vec<Value> = hosts().map(json).collect();
-    let more = [
-        (grouped, ("GROUP", Align::Left)),
-        (bound, ("PORTALS", Align::Left)),
-        (restricted, ("ALLOW", Align::Left)),
-        (has_tls, ("TLS", Align::Left)),
-    ];
-    let more = more.into_iter().filter(|(is_there, _)| *is_there).map(|(_, column)| column);
-    let columns: Vec<Column> = COLUMNS.into_iter().chain(more).collect();
-    Ok(Reply::data(table(&limits::columns(&columns, any), rows), json))
-}
-
-#[cfg(test)]
-mod tests {
-    use lus_map::change::group::{self, QuarantineContext};
-    use lus_map::change::portals::bind;
-    use lus_map::{GroupName, Logins};
-
-    use super::*;
-    use crate::testing::{empty, then, with_daemon};
-
-    #[test]
-    fn host_json_includes_group_and_portals_only_if_set() {
-        let [target, web, esx]: [Iqn; 3] =
-            ["store", "web", "esx"].map(|name| format!("iqn.2026-11.com.example:{name}").parse().unwrap());
-        let name: GroupName = "esx".parse().unwrap();
-        let map = with_daemon(&empty(), "a", 1);
-        let map = then(&map, |map, origin| change::target::create(map, origin, &target, false));
-        let map = then(&map, |map, origin| change::host::add(map, origin, &target, &web));
-        let map = then(&map, |map, origin| change::host::add(map, origin, &target, &esx));
-        let logins = Logins::default();
-        let quarantine = QuarantineContext { logins: &logins, deleted: false };
-        let hosts = std::slice::from_ref(&esx);
-        let map = then(&map, |map, origin| group::add(map, origin, &target, &name, hosts, quarantine));
-        let (who, networks) = (RestrictionScope::Group(name), ["192.0.2.0/24".parse().unwrap()]);
-        let map = then(&map, |map, origin| bind(map, origin, &target, &who, &networks));
-        let reply = list(Some(&map), &target).unwrap();
-        let json = reply.json();
-        assert_eq!((&json[0]["group"], &json[0]["portals"]), (&json!("esx"), &json!(["192.0.2.0/24"])));
-        let fields = json[1].as_object().unwrap();
-        assert!(!fields.contains_key("group") && !fields.contains_key("portals"), "{fields:?}");
-    }
+    let changed = session.change(add_all).await?;
+    let note = KnownSecrets::read(session).await.note_missing(&changed.map, target, hosts);
+    Ok(note.into_iter().fold(changed.into_reply(), Reply::note))
 }

@@ -71,7 +71,7 @@ impl<'a> Scope<'a> {
                 Self::OldTlsKeys(&host.target, Some(&host.initiator))
             }
             // No wildcard: a new command must state whether it can take access away.
-            Command::Lun(LunCommand::Map { .. } | LunCommand::Ls { .. } | LunCommand::Pv(_))
+            Command::Lun(LunCommand::Map { .. } | LunCommand::Ls(_) | LunCommand::Pv(_))
             | Command::Lu(
                 LuCommand::Create { .. }
                 | LuCommand::Add { .. }

@@ -1,24 +1,20 @@
 //! `lus lun`: maps LUs to LUNs for the hosts of a target.
 
 mod attachment;
+pub(crate) mod list;
 mod volume;
 
-use std::collections::HashSet;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use lus_map::change::group::{self, MapGroupLun, QuarantineContext};
 use lus_map::change::lun::{MapLun, UnmapLun};
 use lus_map::change::remap::{Audience, Remap};
-use lus_map::{GroupName, Iqn, Logins, Lu, LuName, Lun, LunMapping, LunQuarantine, LusMap, Origin, change};
+use lus_map::{GroupName, Iqn, Logins, Lu, LuName, Lun, LunQuarantine, LusMap, Origin, change};
 use lusd_ceph::Errno;
-use serde_json::{Value, json};
 
-use crate::access::host::group::luns;
-use crate::access::target::no_such_target;
 use crate::cli::error::{Failure, Result};
 use crate::cli::output::Reply;
-use crate::cli::table::{Align, Column, table};
 use crate::cluster::session::Session;
 
 /// An unmapped LUN cannot be reused until the daemons have reported which hosts are logged in. This is how long to wait
@@ -26,13 +22,6 @@ use crate::cluster::session::Session;
 const LOGIN_REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Polling interval while waiting for the daemons to report which hosts are logged in.
 const LOGIN_REPORT_POLL: Duration = Duration::from_millis(100);
-/// Below its table, `lus lun ls` lists the unmapped LUNs that stay reserved because hosts may have stale devices for
-/// them. This caps the length of that list.
-const QUARANTINE_NOTES_MAX: usize = 8;
-/// The highest LUN that all initiators display unchanged. Linux adds an offset to higher LUNs.
-const PLAIN_LAST: u16 = 255;
-/// The offset that Linux adds to LUNs above 255, because it includes the flat space addressing bits in the number.
-const LINUX_FLAT: u16 = 0x4000;
 
 const MAP_EXAMPLES: &str = "\
 Examples:
@@ -85,15 +74,9 @@ pub(crate) enum LunCommand {
     /// Unmap a logical unit from all hosts of a target, from one host or from a host group
     #[command(after_long_help = UNMAP_EXAMPLES)]
     Unmap(Mapping),
-    /// List the LUNs of a target
-    Ls {
-        /// Target IQN or subsystem NQN
-        #[arg(value_name = "IQN")]
-        target: Iqn,
-        /// List the unmapped LUNs that stay reserved because hosts may still have devices for them
-        #[arg(long)]
-        known: bool,
-    },
+    /// List the LUNs of a target, of all targets or of one host
+    #[command(after_long_help = list::EXAMPLES)]
+    Ls(list::ListArgs),
     /// Print a Kubernetes PersistentVolume and its claim for a mapped logical unit
     #[command(after_long_help = volume::EXAMPLES)]
     Pv(volume::Volume),
@@ -177,11 +160,7 @@ impl LunCommand {
                 Ok(session.change(|map, origin| change::lun::unmap(map, origin, &ask)).await?.into_reply())
             }
             Self::Pv(volume) => volume.run(session).await,
-            Self::Ls { target, known } => {
-                let map = session.map_if_any().await?;
-                let logins = session.logins(std::slice::from_ref(target)).await?;
-                list(map.as_deref(), target, &logins, *known)
-            }
+            Self::Ls(args) => args.run(session).await,
         }
     }
 }
@@ -225,144 +204,4 @@ pub(crate) async fn quarantine_logins(session: &Session, target: &Iqn) -> Result
         }
         tokio::time::sleep(LOGIN_REPORT_POLL).await;
     }
-}
-
-const KNOWN_COLUMNS: [Column; 4] =
-    [("LUN", Align::Right), ("WAS", Align::Left), ("HOST", Align::Left), ("KNOWN BY", Align::Left)];
-
-const COLUMNS: [Column; 3] = [("LUN", Align::Right), ("LU", Align::Left), ("HOST", Align::Left)];
-
-fn list(map: Option<&LusMap>, target: &Iqn, logins: &Logins, only_known: bool) -> Result<Reply> {
-    let map = map.filter(|map| map.target(target).is_some()).ok_or_else(|| no_such_target(target))?;
-    let mut known: Vec<QuarantinedLun<'_>> = map
-        .quarantined_luns(target)
-        .map(|mapping| QuarantinedLun { mapping, known: map.quarantine_status(mapping, logins) })
-        .filter(|quarantined| quarantined.known != LunQuarantine::Free)
-        .collect();
-    if only_known {
-        let json: Vec<Value> = known.iter().map(QuarantinedLun::json).collect();
-        return Ok(Reply::data(table(&KNOWN_COLUMNS, known.iter().map(QuarantinedLun::row)), json));
-    }
-    let mut reply = Reply::data(lun_rows(map, target), lun_json(map, target));
-    if let Some(high) =
-        map.luns(target).map(|mapping| mapping.lun.number()).find(|lun| *lun > PLAIN_LAST && !target.is_nqn())
-    {
-        let linux = high | LINUX_FLAT;
-        reply = reply
-            .note(format!("Linux adds {LINUX_FLAT} to LUNs above {PLAIN_LAST}: it shows {high} as {linux}"));
-    }
-    // After `--replace`, a number can be reserved for a disk that all hosts have under it.
-    let mapped: HashSet<_> =
-        map.luns(target).filter(|it| it.host.is_none()).map(|it| (it.lun, it.lu)).collect();
-    known.retain(|it| !mapped.contains(&(it.mapping.lun, it.mapping.lu)));
-    for quarantined in known.iter().take(QUARANTINE_NOTES_MAX) {
-        reply = reply.note(quarantined.note());
-    }
-    Ok(match known.len().saturating_sub(QUARANTINE_NOTES_MAX) {
-        0 => reply,
-        more => reply.note(format!(
-            "{more} more LUNs are reserved: {}",
-            lus_map::command!("lus lun ls {} --known", target)
-        )),
-    })
-}
-
-/// An unmapped LUN, and the hosts that may still have a stale device for it.
-struct QuarantinedLun<'a> {
-    mapping: &'a LunMapping,
-    known: LunQuarantine,
-}
-
-impl QuarantinedLun<'_> {
-    fn previous_lu(&self) -> &str {
-        self.mapping.gone.as_ref().map_or("-", |gone| &gone.was)
-    }
-
-    /// Names what keeps this unmapped LUN reserved: hosts that may have a stale device for it, or daemons that have not
-    /// reported their logged-in hosts yet.
-    fn holders(&self) -> Vec<String> {
-        match &self.known {
-            LunQuarantine::Free => Vec::new(),
-            LunQuarantine::Hosts(hosts) => {
-                hosts.iter().map(|host| if host.is_empty() { "*".to_owned() } else { host.clone() }).collect()
-            }
-            LunQuarantine::Unreported(daemons) => {
-                daemons.iter().map(|id| format!("hosts of lus.{id}")).collect()
-            }
-        }
-    }
-
-    fn note(&self) -> String {
-        let (lun, was, by) = (self.mapping.lun, self.previous_lu(), self.holders());
-        format!("LUN {lun} is kept free: it was {was}, and {} may still have that disk", by.join(", "))
-    }
-
-    fn row(&self) -> Vec<String> {
-        let host = self.mapping.host.as_ref().map_or("*", |host| host.as_str());
-        vec![
-            self.mapping.lun.to_string(),
-            self.previous_lu().to_owned(),
-            host.to_owned(),
-            self.holders().join(","),
-        ]
-    }
-
-    fn json(&self) -> Value {
-        let since = self.mapping.gone.as_ref().map(|gone| gone.since);
-        json!({"lun": self.mapping.lun, "was": self.previous_lu(), "host": self.mapping.host, "since": since, "known_by": self.holders()})
-    }
-}
-
-/// The name of a mapping's LU, or its id if the LU is not in the map.
-fn lu_name(map: &LusMap, mapping: &LunMapping) -> String {
-    map.lu(&mapping.lu).map_or_else(|| mapping.lu.to_string(), |lu| lu.name().to_string())
-}
-
-/// Formats the LUNs of a target as a table. `*` means all hosts, and a group's LUNs are listed once. The GROUP and
-/// ACCESS columns appear only if there are group LUNs or read-only LUNs.
-pub(crate) fn lun_rows(map: &LusMap, target: &Iqn) -> String {
-    let single = map.luns(target).filter(|mapping| mapping.group.is_none()).map(|mapping| {
-        let host = mapping.host.as_ref().map_or("*", |host| host.as_str());
-        (mapping.lun, lu_name(map, mapping), host, "-", mapping.read_only)
-    });
-    let of_groups = map.groups(target).flat_map(|group| {
-        luns(map, group)
-            .map(|(it, lu)| (it.lun, lu.name().to_string(), "-", group.name.as_str(), it.read_only))
-    });
-    let mut all: Vec<_> = single.chain(of_groups).collect();
-    all.sort();
-    let grouped = all.iter().any(|(_, _, _, group, _)| *group != "-");
-    let limited = all.iter().any(|(_, _, _, _, read_only)| *read_only);
-    let columns = [(grouped, ("GROUP", Align::Left)), (limited, ("ACCESS", Align::Left))];
-    let columns = columns.into_iter().filter(|(is_there, _)| *is_there).map(|(_, column)| column);
-    let columns: Vec<Column> = COLUMNS.into_iter().chain(columns).collect();
-    let rows = all.into_iter().map(|(lun, lu, host, group, read_only)| {
-        let access = if read_only { "read-only" } else { "read-write" };
-        let rest = [grouped.then_some(group), limited.then_some(access)];
-        let rest = rest.into_iter().flatten().map(str::to_owned);
-        [lun.to_string(), lu, host.to_owned()].into_iter().chain(rest).collect()
-    });
-    table(&columns, rows)
-}
-
-/// The LUNs of a target as a JSON array of `{lun, lu, host}`. `host` is null for a LUN that is mapped to all hosts. A
-/// host group's LUN has one entry per member, with `group` set. `linux` is the number that Linux shows for a LUN above
-/// 255.
-pub(crate) fn lun_json(map: &LusMap, target: &Iqn) -> Value {
-    let of = |mapping: &LunMapping| {
-        let mut json = json!({
-            "lun": mapping.lun,
-            "lu": lu_name(map, mapping),
-            "host": mapping.host,
-            "read_only": mapping.read_only,
-        });
-        if let Some(group) = &mapping.group {
-            json["group"] = json!(group);
-        }
-        if mapping.lun.number() > PLAIN_LAST && !target.is_nqn() {
-            json["linux"] = json!(mapping.lun.number() | LINUX_FLAT);
-        }
-        json
-    };
-    map.luns(target).map(of).collect()
 }

@@ -1,6 +1,7 @@
 //! `lus target`: manages iSCSI targets and NVMe subsystems.
 
 use crate::access::allow::{self, AllowArgs};
+use std::collections::BTreeMap;
 use std::fmt::Write;
 
 use clap::Subcommand;
@@ -10,7 +11,8 @@ use lus_map::{Change, Host, Iqn, LusMap, Origin, Refusal, Subject, SubsystemIden
 use serde_json::{Value, json};
 
 use crate::access::auth::{self, TargetAuth};
-use crate::access::lun::{lun_json, lun_rows};
+use crate::access::host::authentication::KnownSecrets;
+use crate::access::lun::list::{lun_json, lun_table};
 use crate::cli::error::{Failure, Result};
 use crate::cli::fail_if_exists::{FailIfExists, creation};
 use crate::cli::options::{Really, Switch};
@@ -115,7 +117,7 @@ impl TargetCommand {
             Self::Ls => Ok(list(session.map_if_any().await?.as_deref())),
             Self::Info { target } => {
                 let map = session.map_if_any().await?;
-                info(map.as_deref(), target)
+                info(map.as_deref(), target, &KnownSecrets::read(session).await)
             }
             Self::Rm { target, really } => {
                 if really.yes {
@@ -271,7 +273,7 @@ fn list(map: Option<&LusMap>) -> Reply {
     Reply::data(table(&columns, rows), json)
 }
 
-fn info(map: Option<&LusMap>, iqn: &Iqn) -> Result<Reply> {
+fn info(map: Option<&LusMap>, iqn: &Iqn, secrets: &KnownSecrets) -> Result<Reply> {
     let found = map.and_then(|map| Some((map, map.target(iqn)?)));
     let (map, target) = found.ok_or_else(|| no_such_target(iqn))?;
     let up = || map.daemons().filter(|daemon| daemon.state.is_up());
@@ -281,6 +283,10 @@ fn info(map: Option<&LusMap>, iqn: &Iqn) -> Result<Reply> {
         true => writeln!(text, "    access:   open: any initiator name"),
         false => writeln!(text, "    access:   {}", count(hosts.len(), "host")),
     };
+    let auth = |host: Option<&Iqn>| secrets.of(map, iqn, host);
+    if target.open {
+        let _ = writeln!(text, "    auth:     {}", auth(None));
+    }
     for network in &target.allow {
         let _ = writeln!(text, "    allow:    {network}");
     }
@@ -301,9 +307,9 @@ fn info(map: Option<&LusMap>, iqn: &Iqn) -> Result<Reply> {
         let _ = writeln!(text, "    portal:   {},{} (floating)", portal.socket(), portal.portal_group_tag);
     }
     for host in &hosts {
-        let _ = writeln!(text, "    host:     {host}");
+        let _ = writeln!(text, "    host:     {host}\n      auth:   {}", auth(Some(host)));
     }
-    text += &lun_rows(map, iqn);
+    text += &lun_table(map, iqn);
     let portals: Vec<Value> = up()
         .map(|daemon| {
             json!({
@@ -324,7 +330,9 @@ fn info(map: Option<&LusMap>, iqn: &Iqn) -> Result<Reply> {
         "created": target.created,
         "portals": portals,
         "floating_portals": floating().map(|portal| portal.socket()).collect::<Vec<_>>(),
+        "auth": auth(None),
         "hosts": hosts,
+        "host_auth": BTreeMap::from_iter(hosts.iter().map(|host| (host.as_str(), auth(Some(host))))),
         "luns": lun_json(map, iqn),
     });
     Ok(Reply::data(text, json))

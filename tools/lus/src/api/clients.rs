@@ -26,7 +26,7 @@ pub(super) async fn client(
 ) -> Result<ApiResponse> {
     let (target, initiator) = (iqn(target)?, parse_host(host)?);
     if method == Method::Put {
-        return Ok(HostCommand::Add { target, initiator }.run(session).await?.into());
+        return Ok(HostCommand::Add { target, hosts: vec![initiator] }.run(session).await?.into());
     }
     if info::is_logged_in(session, &target, &initiator).await? {
         return Err(Failure::invalid(format!(

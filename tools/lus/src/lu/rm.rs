@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use lus_map::{Backend, ImageSpec, Lu, LuId, LuName, LusMap, Refusal, change, command};
+use lus_map::{Backend, ImageSpec, Lu, LuId, LuName, LunMapping, LusMap, Refusal, change, command};
 use lusd_ceph::{Errno, ImageLocation, Pool};
 use tokio::time::Instant;
 
@@ -143,20 +143,31 @@ fn require_confirmation(
         if matches!(backend, Backend::Rbd { .. }) { ", or --keep-image to leave the image" } else { "" };
     match (mapped.first(), destroys) {
         (Some(first), _) => {
-            let data = if destroys { format!("  WARNING: {destruction}.  {flag}.") } else { String::new() };
+            let data = if destroys { format!("\nWARNING: {destruction}.  {flag}.") } else { String::new() };
             Err(Failure::new(
                 Errno::EBUSY,
                 format!(
-                    "logical unit {name} is mapped as {}, first as LUN {} of target {}; take it away with 'lus lun \
-                     unmap' first, or pass --yes-i-really-mean-it.{data}",
+                    "logical unit {name} is mapped as {}, first as LUN {} of target {}; pass --yes-i-really-mean-it to \
+                     unmap it too, or first: {}{data}",
                     count(mapped.len(), "LUN"),
                     first.lun,
-                    first.target
+                    first.target,
+                    unmap_command(name, first)
                 ),
             ))
         }
         (None, true) => Err(Failure::new(Errno::EPERM, format!("WARNING: {destruction}.  {flag}{hint}."))),
         (None, false) => Ok(()),
+    }
+}
+
+/// The command that removes `mapping`.
+fn unmap_command(name: &LuName, mapping: &LunMapping) -> String {
+    let unmap = command!("lus lun unmap {} {}", mapping.target, name);
+    match (&mapping.group, &mapping.host) {
+        (Some(group), _) => unmap + &command!(" --group {}", group),
+        (None, Some(host)) => unmap + &command!(" --host {}", host),
+        (None, None) => unmap,
     }
 }
 

@@ -9,6 +9,7 @@ mod explanations;
 mod fail_if_exists;
 mod if_exists;
 mod input;
+mod listings;
 mod names;
 mod nvme;
 mod object_size;

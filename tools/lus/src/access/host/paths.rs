@@ -1,52 +1,44 @@
-//! `lus host ls --all`: shows which daemons each host is logged in to, since when, and any path problems.
+//! Finds the daemons that each host is logged in to, since when, and any path problems.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use lus_map::{DaemonId, Iqn, Login, Logins, LusMap, Timestamp};
 use serde::Serialize;
 
-use crate::cli::output::Reply;
-use crate::cli::table::{Align, Column, table};
+use crate::cli::error::Result;
 use crate::cluster::daemon_reports::{self, DaemonReports};
 use crate::cluster::session::Session;
 
-const COLUMNS: [Column; 6] = [
-    ("HOST", Align::Left),
-    ("TARGET", Align::Left),
-    ("LUNS", Align::Right),
-    ("DAEMONS", Align::Left),
-    ("SINCE", Align::Left),
-    ("PROBLEM", Align::Left),
-];
-
 /// The login state of one host on one target.
 #[derive(Debug, PartialEq, Eq, Serialize)]
-struct HostPaths {
-    host: String,
-    target: Iqn,
-    luns: usize,
+pub(super) struct HostPaths {
+    pub(super) host: String,
+    pub(super) target: Iqn,
+    pub(super) luns: usize,
+    /// One word, as `lus host ls --help` lists them.
+    pub(super) state: &'static str,
     /// The daemons that the host has logged in to and not explicitly logged out from.
     daemons: BTreeSet<DaemonId>,
     /// The daemons at which the host has a session or a controller now.
-    connected: BTreeSet<DaemonId>,
+    pub(super) connected: BTreeSet<DaemonId>,
     /// The floating portals among those logins. `daemons` lists their current holders.
     floating_portals: BTreeSet<std::net::IpAddr>,
     /// Time of the oldest current login. `None` if the host is not logged in.
-    since: Option<Timestamp>,
+    pub(super) since: Option<Timestamp>,
     /// Time of the last logout, if the host is not logged in to any daemon.
-    logged_out: Option<Timestamp>,
+    pub(super) logged_out: Option<Timestamp>,
+    /// The faults, and also the ordinary reasons why the host does no I/O.
     problems: Vec<String>,
+    /// The problems that an administrator may have to act on.
+    #[serde(skip)]
+    pub(super) faults: Vec<String>,
 }
 
 /// Lists the hosts of `target`, or of all targets.
 ///
 /// # Errors
 /// The login records cannot be read.
-pub(super) async fn list(
-    session: &Session,
-    map: &LusMap,
-    target: Option<&Iqn>,
-) -> crate::cli::error::Result<Reply> {
+pub(super) async fn read(session: &Session, map: &LusMap, target: Option<&Iqn>) -> Result<Vec<HostPaths>> {
     let targets: Vec<Iqn> = map
         .targets()
         .map(|found| found.iqn.clone())
@@ -54,24 +46,16 @@ pub(super) async fn list(
         .collect();
     let (logins, reports) =
         tokio::join!(session.logins_and_logouts(&targets), daemon_reports::fetch(session, map));
-    let seen = host_paths(map, &targets, &logins?, &reports);
-    let rows = seen.iter().map(|seen| {
-        let daemons: Vec<&str> = seen.daemons.iter().map(DaemonId::as_str).collect();
-        vec![
-            seen.host.clone(),
-            seen.target.to_string(),
-            seen.luns.to_string(),
-            if daemons.is_empty() { "-".to_owned() } else { daemons.join(" ") },
-            seen.since.map_or("-".to_owned(), |since| since.to_string()),
-            seen.problems.join("; "),
-        ]
-    });
-    let text = table(&COLUMNS, rows);
-    Ok(Reply::data(text, &seen))
+    Ok(host_paths(map, &targets, &logins?, &reports))
 }
 
 /// Builds a row for each host that is configured, has logged in, or was refused.
-fn host_paths(map: &LusMap, targets: &[Iqn], recorded: &Logins, reports: &DaemonReports) -> Vec<HostPaths> {
+pub(super) fn host_paths(
+    map: &LusMap,
+    targets: &[Iqn],
+    recorded: &Logins,
+    reports: &DaemonReports,
+) -> Vec<HostPaths> {
     let up: BTreeSet<&DaemonId> =
         map.daemons().filter(|daemon| daemon.state.is_up()).map(|daemon| &daemon.id).collect();
     let of_target = |target: &Iqn| {
@@ -96,27 +80,38 @@ fn host_paths(map: &LusMap, targets: &[Iqn], recorded: &Logins, reports: &Daemon
         let paths = live[target].get(host.as_str()).cloned().unwrap_or_default();
         let connected: BTreeSet<DaemonId> = paths.all_daemons(map).into_iter().cloned().collect();
         let luns = visible_luns(map, target, &host);
-        let mut problems = reports.for_host(&host).collect::<Vec<_>>();
-        problems.sort();
-        problems.dedup();
+        let mut faults = reports.for_host(&host).collect::<Vec<_>>();
+        faults.sort();
+        faults.dedup();
         let configured = host.parse().ok().and_then(|name| map.host(target, &name));
         if configured.is_some_and(|host| map.address_rules_exclude(host)) {
-            problems.push("its address rule and the target's have no address in common".to_owned());
+            faults.push("its address rule and the target's have no address in common".to_owned());
         }
         let logged_out = recorded.last_logout(target, &host).filter(|_| logins.is_empty());
+        let has_path = !paths.daemons.is_empty() || !paths.floating.is_empty();
+        if !logins.is_empty() && !has_path {
+            faults.push("it has no path: its connections ended without a logout".to_owned());
+        } else if !logins.is_empty() && floating_portals.is_empty() {
+            let missing = up.iter().filter(|daemon| !paths.daemons.contains(**daemon));
+            faults.extend(missing.map(|daemon| format!("it has no path to lus.{daemon}")));
+        }
+        if floating_portals.is_empty() {
+            let dead = daemons.iter().filter(|daemon| !up.contains(daemon));
+            faults.extend(dead.map(|daemon| format!("lus.{daemon} is not up")));
+        }
+        let state = match () {
+            () if has_path && faults.is_empty() => "connected",
+            () if has_path => "degraded",
+            () if reports.refused_hosts(target.as_str()).any(|refused| refused == host) => "refused",
+            () if !logins.is_empty() => "no-path",
+            () if logged_out.is_some() => "logged-out",
+            () => "no-login",
+        };
+        let mut problems = faults.clone();
         if let Some(when) = logged_out {
             problems.push(format!("it logged out on {when}"));
         } else if logins.is_empty() {
             problems.push("it has not logged in".to_owned());
-        } else if paths.daemons.is_empty() && paths.floating.is_empty() {
-            problems.push("it has no path: its connections ended without a logout".to_owned());
-        } else if floating_portals.is_empty() {
-            let missing = up.iter().filter(|daemon| !paths.daemons.contains(**daemon));
-            problems.extend(missing.map(|daemon| format!("it has no path to lus.{daemon}")));
-        }
-        if floating_portals.is_empty() {
-            let dead = daemons.iter().filter(|daemon| !up.contains(daemon));
-            problems.extend(dead.map(|daemon| format!("lus.{daemon} is not up")));
         }
         if luns == 0 {
             problems.push("it sees no disk".to_owned());
@@ -126,12 +121,14 @@ fn host_paths(map: &LusMap, targets: &[Iqn], recorded: &Logins, reports: &Daemon
             host,
             target: target.clone(),
             luns,
+            state,
             daemons,
             connected,
             floating_portals,
             since,
             logged_out,
             problems,
+            faults,
         }
     };
     let each = targets
@@ -204,6 +201,9 @@ mod tests {
         assert_eq!(problems(&logins)[1].2, "lus.c is not up", "the host logged in again");
         let out = "it logged out on 1970-01-01T00:00:00.000000+0000; it sees no disk";
         assert_eq!(problems(&logins)[0].2, out);
+        let seen = host_paths(&map, std::slice::from_ref(&target), &logins, &DaemonReports::default());
+        assert_eq!((seen[0].state, seen[0].faults.len()), ("logged-out", 0), "a logout is no fault");
+        assert_eq!((seen[1].state, seen[1].faults.len()), ("degraded", 1));
     }
 
     #[test]
