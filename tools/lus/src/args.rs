@@ -5,6 +5,7 @@ use clap::{CommandFactory, Parser, Subcommand};
 
 use crate::access::{auth, host, lun, restriction, target};
 use crate::cli::options::Global;
+use crate::cli::{if_exists, spelling};
 use crate::config::{import, map, spec};
 use crate::daemons::{daemon, flag, init, location, orch, portal, upgrade};
 use crate::docs::{completion, man};
@@ -36,6 +37,9 @@ Check the status and configuration:
     lus -s
     lus lu ls
     lus lun ls iqn.2026-11.com.example:store
+
+The spellings of rbd work too: LU@SNAPSHOT, --size, --pool, --image and --snap for the arguments of `lus lu`, and the \
+verbs list, remove, mv and revert.
 
 Data goes to stdout (use -f json in scripts) and messages go to stderr. A failed command prints \
 `Error ENOENT: ...` and exits with that error number. Commands that create or set something \
@@ -154,7 +158,7 @@ pub(crate) fn command() -> clap::Command {
     fn examples_first(command: clap::Command) -> clap::Command {
         command.help_template(HELP_TEMPLATE).mut_subcommands(examples_first)
     }
-    crate::cli::if_exists::add_flag(Cli::command()).mut_subcommands(examples_first)
+    spelling::add_aliases(if_exists::add_flag(Cli::command())).mut_subcommands(examples_first)
 }
 
 #[cfg(test)]

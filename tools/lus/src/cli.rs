@@ -12,6 +12,7 @@ pub(crate) mod redact;
 pub(crate) mod replace;
 pub(crate) mod signal;
 pub(crate) mod size;
+pub(crate) mod spelling;
 pub(crate) mod table;
 pub(crate) mod terminal;
 pub(crate) mod text;

@@ -64,7 +64,7 @@ use crate::cluster::session::Session;
 
 const CREATE_EXAMPLES: &str = "Examples:\
  \n    lus lu create rbd/web1 10G\
- \n    lus lu create rbd/team-a/web1 10G --block-size 4096\
+ \n    lus lu create rbd/team-a/web1 --size 10G --block-size 4096\
  \n    lus lu create rbd/web2 10G --data-pool ec --object-size 1M\
  \n    lus lu create rbd/web3 10G --like rbd/web2\
  \n    lus lu create ram:scratch 1G\
@@ -92,6 +92,7 @@ const UNRESERVE_EXAMPLES: &str = "Examples:\
 
 const RESIZE_EXAMPLES: &str = "Examples:\
  \n    lus lu resize rbd/web1 20G\
+ \n    lus lu resize rbd/web1 --size 20G\
  \n\nNVMe hosts see the new size at once, and iSCSI hosts after a rescan. Shrinking destroys the data beyond the new size and \
  requires --yes-i-really-mean-it.";
 
@@ -274,7 +275,14 @@ pub(crate) enum LuCommand {
     },
     /// List logical units
     #[command(after_long_help = LS_EXAMPLES)]
-    Ls,
+    Ls {
+        /// List only the logical units of this pool
+        #[arg(value_name = "POOL")]
+        pool: Option<String>,
+        /// Accepted as by rbd; the listing always has the details
+        #[arg(short, long)]
+        long: bool,
+    },
     /// Show a logical unit's identity, size, owner, lock holder and LUN mappings
     #[command(after_long_help = INFO_EXAMPLES)]
     Info {
@@ -375,7 +383,7 @@ pub(crate) enum LuCommand {
         really: Really,
     },
     /// Resize a logical unit
-    #[command(after_long_help = RESIZE_EXAMPLES)]
+    #[command(after_long_help = RESIZE_EXAMPLES, mut_arg("yes", |flag| flag.visible_alias("allow-shrink")))]
     Resize {
         /// Logical unit to resize
         #[arg(value_name = "LU")]
@@ -510,7 +518,7 @@ impl LuCommand {
             Self::Add { lu, identity, if_exists } => {
                 if_exists.check(create::add(session, lu, identity).await?)
             }
-            Self::Ls => info::list(session).await,
+            Self::Ls { pool, .. } => info::list(session, pool.as_deref()).await,
             Self::Info { lu } => info::info(session, lu).await,
             Self::Move { lu, daemon, really } => place::move_to(session, lu, daemon, really.yes).await,
             Self::Pin { lu, daemon, really } => place::pin(session, lu, daemon.as_ref(), really.yes).await,

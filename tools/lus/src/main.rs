@@ -39,16 +39,17 @@ use crate::args::{Cli, Command};
 use crate::cli::error::{Failure, Kind, Result};
 use crate::cli::options::Global;
 use crate::cli::output::{self, Reply};
-use crate::cli::{if_exists, redact, terminal, timeout, usage};
+use crate::cli::{if_exists, redact, spelling, terminal, timeout, usage};
 use crate::cluster::session::Session;
 use crate::config::spec;
 use crate::daemons::init;
 
 fn main() -> ExitCode {
     let given: Vec<OsString> = std::env::args_os().map(strip_cr).collect();
+    let root = args::command();
+    let given = spelling::translate(&root, given);
     let words: Vec<String> = given.iter().skip(1).map(|word| word.to_string_lossy().into_owned()).collect();
     terminal::fit_output();
-    let root = args::command();
     let parsed = root
         .clone()
         .try_get_matches_from(given)

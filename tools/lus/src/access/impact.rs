@@ -75,7 +75,7 @@ impl<'a> Scope<'a> {
             | Command::Lu(
                 LuCommand::Create { .. }
                 | LuCommand::Add { .. }
-                | LuCommand::Ls
+                | LuCommand::Ls { .. }
                 | LuCommand::Info { .. }
                 | LuCommand::Move { .. }
                 | LuCommand::Pin { .. }

@@ -141,7 +141,13 @@ fn no_such_command(root: &Command, named: &MatchedCommand<'_>, words: &[String])
     let mut ranked: Vec<(usize, String)> = leaves(root)
         .into_iter()
         .filter(|(leaf, _)| leaf.starts_with(prefix.trim_start()))
-        .filter_map(|(leaf, command)| Some((distance(&words, &leaf)?, usage(&leaf, command))))
+        .filter_map(|(leaf, command)| {
+            // The commands of rbd have no noun: `lus snap create` means `lus lu snap create`.
+            let without_noun = || distance(&words, leaf.strip_prefix("lu ")?).filter(|edits| *edits == 0);
+            let distance =
+                distance(&words, &leaf).or_else(|| without_noun().filter(|_| named.path.is_empty()))?;
+            Some((distance, usage(&leaf, command)))
+        })
         .collect();
     ranked.sort_by_key(|(distance, _)| *distance);
     ranked.truncate(if named.unknown { SUGGESTIONS_MAX } else { usize::MAX });
@@ -358,8 +364,10 @@ mod tests {
         for (line, start) in [
             ("target lss", "1 closest matches:\ntarget ls\nError"),
             ("tagret create iqn.2026-11.x:y", "1 closest matches:\ntarget create "),
-            ("lus ls", "2 closest matches:\nlu ls\nlun ls "),
-            ("disk list", "1 closest matches:\nlu ls\n"),
+            ("lus ls", "2 closest matches:\nlu ls [<pool>] [--long]\nlun ls "),
+            ("disk list", "1 closest matches:\nlu ls "),
+            ("snap create rbd/a@s", "1 closest matches:\nlu snap create "),
+            ("resize rbd/a", "1 closest matches:\nlu resize "),
             ("lu snap craete", "1 closest matches:\nlu snap create "),
             ("hots add", "1 closest matches:\nhost add "),
             ("hos", "3 closest matches:\nhost add "),

@@ -50,7 +50,7 @@ With the schema, an editor checks and completes the keys of a spec. The command 
 const APPLY_EXAMPLES: &str = "\
 Examples:
     lus apply -i lus.yaml --dry-run
-    lus apply -i lus.yaml
+    lus apply lus.yaml                  -i may be left out
     lus apply -i lus.yaml --prune
 
 `lus export` prints a file to start from, and doc/spec.md lists the keys. The whole file is checked before the first \

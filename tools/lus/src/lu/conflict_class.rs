@@ -29,7 +29,7 @@ impl LuCommand {
         let (lu, operation, command) = match self {
             Self::Create { .. }
             | Self::Add { .. }
-            | Self::Ls
+            | Self::Ls { .. }
             | Self::Info { .. }
             | Self::Move { .. }
             | Self::Pin { .. }

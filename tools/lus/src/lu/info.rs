@@ -30,16 +30,23 @@ const COLUMNS: [Column; 6] = [
     ("LUNS", Align::Right),
 ];
 
-/// Lists all LUs with their states.
+/// Lists the LUs of `pool`, or all, with their states.
 ///
 /// # Errors
-/// Errors from reading the map and the LUs' ownership records.
-pub(super) async fn list(session: &Session) -> Result<Reply> {
+/// ENOENT for a missing pool; errors from reading the map and the LUs' ownership records.
+pub(super) async fn list(session: &Session, pool: Option<&str>) -> Result<Reply> {
     let Some(map) = session.map_if_any().await? else {
         return Ok(Reply::data(table(&COLUMNS, []), json!([])));
     };
     let (facts, _) = gather_with_reports(session, &map).await?;
     let mut units: Vec<(&Lu, &Facts)> = map.lus().zip(&facts).collect();
+    if let Some(pool) = pool {
+        units.retain(|(lu, _)| lu.backend.pool() == Some(pool));
+        if units.is_empty() {
+            // A mistyped pool must not look like an empty one.
+            session.cluster.pool(pool, None).await?;
+        }
+    }
     units.sort_by_cached_key(|(lu, _)| lu.name());
     Ok(list_reply(&map, &units))
 }

@@ -124,7 +124,7 @@ impl LuCommand {
             Self::Rm { .. }
             | Self::Trash { .. }
             | Self::Add { .. }
-            | Self::Ls
+            | Self::Ls { .. }
             | Self::Op(OpCommand::Ls)
             | Self::Schedule(ScheduleCommand::Ls)
             | Self::Group(GroupCommand::Ls | GroupCommand::Snap(_) | GroupCommand::Clone { .. }) => {

@@ -31,6 +31,7 @@ const CREATE_EXAMPLES: &str = "Examples:\
 
 const RM_EXAMPLES: &str = "Examples:\
  \n    lus lu snap rm rbd/web1 monday\
+ \n    lus lu snap rm rbd/web1@monday\
  \n\nA snapshot that has clones cannot be removed. Flatten the clones first with `lus lu flatten`.\
  \n\nIf the other site of a mirrored disk lacks the snapshot, the command takes a mirror snapshot and waits up to two minutes \
  for its transfer.";

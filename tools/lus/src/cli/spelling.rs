@@ -1,0 +1,208 @@
+//! Accepts the spellings that users of `rbd` know, by translating them before the command line is parsed.
+//!
+//! Invariant: only a line that would otherwise be a syntax error is changed.
+
+use std::ffi::{OsStr, OsString};
+
+use clap::{Arg, Command};
+
+/// The options of `rbd` that give the value of a positional argument, each with the ID of that argument.
+const NAMED_ARGUMENTS: [(&str, &str); 4] =
+    [("--image", "lu"), ("--size", "size"), ("-s", "size"), ("--snap", "snapshot")];
+/// The options of `rbd` that give the pool of the disk.
+const POOL_OPTIONS: [&str; 2] = ["--pool", "-p"];
+/// Other names of subcommands.
+const ALIASES: [(&str, &str); 5] =
+    [("ls", "list"), ("rm", "remove"), ("rename", "mv"), ("rollback", "revert"), ("snap", "snapshot")];
+
+/// Adds the [`ALIASES`] to `command` and to all commands below it.
+pub(crate) fn add_aliases(command: Command) -> Command {
+    let alias = ALIASES.iter().find(|(name, _)| *name == command.get_name()).map(|(_, alias)| *alias);
+    let alias = alias.filter(|alias| command.get_all_aliases().all(|known| known != *alias));
+    command.aliases(alias).mut_subcommands(add_aliases)
+}
+
+/// Translates the words of a command line, which begin with the program's name.
+pub(crate) fn translate(root: &Command, words: Vec<OsString>) -> Vec<OsString> {
+    let Some(mut line) = Line::split(root, &words) else { return words };
+    let is_changed = [line.name_input_file(), line.place_named_arguments(), line.split_snapshot()];
+    if !is_changed.contains(&true) {
+        return words;
+    }
+    [line.other, vec!["--".into()], line.positional].concat()
+}
+
+/// A command line, sorted into its parts.
+struct Line<'a> {
+    command: &'a Command,
+    /// The program, the subcommands, and the options that the command has.
+    other: Vec<OsString>,
+    positional: Vec<OsString>,
+    /// The values of [`NAMED_ARGUMENTS`], each with the position of its argument.
+    named: Vec<(usize, OsString)>,
+    pool: Option<OsString>,
+}
+
+fn is_called(arg: &Arg, option: &str) -> bool {
+    let longs = arg.get_long_and_visible_aliases().unwrap_or_default();
+    longs.iter().any(|long| option.strip_prefix("--") == Some(long))
+        || arg.get_short().is_some_and(|short| option == format!("-{short}"))
+}
+
+impl<'a> Line<'a> {
+    /// Returns `None` if an option of `rbd` lacks its value or is repeated. The parser then rejects it.
+    fn split(root: &'a Command, words: &[OsString]) -> Option<Self> {
+        let mut words = words.iter().cloned();
+        let mut line = Self {
+            command: root,
+            other: vec![words.next()?],
+            positional: Vec::new(),
+            named: Vec::new(),
+            pool: None,
+        };
+        while let Some(word) = words.next() {
+            let text = word.to_str().unwrap_or_default();
+            if text == "--" {
+                line.positional.extend(words.by_ref());
+            } else if text.starts_with('-') && text != "-" {
+                let (option, attached) =
+                    text.split_once('=').map_or((text, None), |(name, value)| (name, Some(value)));
+                let mut value = || attached.map(OsString::from).or_else(|| words.next());
+                let globals = root.get_arguments().filter(|arg| arg.is_global_set());
+                let known = line.command.get_arguments().chain(globals).find(|arg| is_called(arg, option));
+                let named = NAMED_ARGUMENTS.iter().find(|(name, _)| *name == option);
+                match (known, named.and_then(|(_, id)| line.position_of(id))) {
+                    (Some(arg), _) if arg.get_action().takes_values() && attached.is_none() => {
+                        line.other.extend([word.clone(), value()?]);
+                    }
+                    (None, Some(position)) => line.named.push((position, value()?)),
+                    (None, None) if POOL_OPTIONS.contains(&option) && line.position_of("lu") == Some(0) => {
+                        line.pool.replace(value()?).is_none().then_some(())?;
+                    }
+                    _ => line.other.push(word.clone()),
+                }
+            } else if let Some(subcommand) = line.command.find_subcommand(&word) {
+                line.command = subcommand;
+                line.other.push(word);
+            } else {
+                line.positional.push(word);
+            }
+        }
+        line.named.sort_by_key(|(position, _)| *position);
+        line.named.windows(2).all(|pair| pair[0].0 != pair[1].0).then_some(line)
+    }
+
+    fn position_of(&self, id: &str) -> Option<usize> {
+        self.command.get_positionals().position(|arg| arg.get_id() == id)
+    }
+
+    /// `lus apply FILE` is `lus apply --in-file FILE`.
+    fn name_input_file(&mut self) -> bool {
+        let is_file = self.command.get_name() == "apply"
+            && self.command.get_arguments().any(|arg| is_called(arg, "--in-file"))
+            && self.positional.len() == 1;
+        if is_file {
+            let mut option = OsString::from("--in-file=");
+            option.push(self.positional.remove(0));
+            self.other.push(option);
+        }
+        is_file
+    }
+
+    /// `lus lu create --pool rbd --size 1G web1` is `lus lu create rbd/web1 1G`. A value never takes the place of an
+    /// argument that is missing.
+    fn place_named_arguments(&mut self) -> bool {
+        let is_changed = !self.named.is_empty() || self.pool.is_some();
+        for (position, value) in std::mem::take(&mut self.named) {
+            if position <= self.positional.len() {
+                self.positional.insert(position, value);
+            }
+        }
+        match (self.pool.take(), self.positional.first_mut()) {
+            // With a slash, the name could be POOL/IMAGE or NAMESPACE/IMAGE.
+            (Some(mut name), Some(image)) if !image.as_encoded_bytes().contains(&b'/') => {
+                name.extend([OsStr::new("/"), image]);
+                *image = name;
+            }
+            (Some(_), _) => self.other.push(POOL_OPTIONS[0].into()),
+            (None, _) => {}
+        }
+        is_changed
+    }
+
+    /// `lus lu snap rm rbd/web1@monday` is `lus lu snap rm rbd/web1 monday`.
+    fn split_snapshot(&mut self) -> bool {
+        let [word] = &self.positional[..] else { return false };
+        let parts = word.to_str().and_then(|text| text.split_once('@'));
+        let Some((owner, snapshot)) = parts.filter(|_| self.position_of("snapshot") == Some(1)) else {
+            return false;
+        };
+        self.positional = vec![owner.into(), snapshot.into()];
+        true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::FromArgMatches;
+
+    use super::*;
+    use crate::args::{Cli, command};
+
+    /// The parsed command as text, or `None` for a syntax error.
+    fn parse(root: &mut Command, line: &str, translates: bool) -> Option<String> {
+        let words = Vec::from_iter(["lus"].into_iter().chain(line.split(' ')).map(OsString::from));
+        let words = if translates { translate(&command(), words) } else { words };
+        Some(format!("{:?}", Cli::from_arg_matches(&root.try_get_matches_from_mut(words).ok()?).ok()?))
+    }
+
+    #[test]
+    fn spellings_of_rbd_mean_the_same_as_ours() {
+        let mut root = command();
+        for (theirs, ours) in [
+            ("lu create --size 10G rbd/a", "lu create rbd/a 10G"),
+            (
+                "-f json lu create rbd/a --read-only -s=10G --id x",
+                "-f json lu create rbd/a 10G --read-only --id x",
+            ),
+            ("lu create --size 1G -p ssd --image a --serial -", "lu create ssd/a 1G --serial -"),
+            ("lu resize rbd/a --size 1G --allow-shrink", "lu resize rbd/a 1G --yes-i-really-mean-it"),
+            ("lu snap create rbd/a@s", "lu snap create rbd/a s"),
+            ("lu snap create --snap s rbd/a", "lu snap create rbd/a s"),
+            ("lu snap revert --pool rbd a@s", "lu snap rollback rbd/a s"),
+            ("lu snap hold --tag tape rbd/a@-s", "lu snap hold --tag tape -- rbd/a -s"),
+            ("lu group snapshot remove db@s --if-exists", "lu group snap rm db s --if-exists"),
+            ("lu mv rbd/a rbd/b", "lu rename rbd/a rbd/b"),
+            ("lun list", "lun ls"),
+            ("apply site.yaml --dry-run", "apply -i site.yaml --dry-run"),
+            ("apply --confirm disruption -", "apply --confirm disruption -i -"),
+            ("lu group clone db@s test --pool ssd", "lu group clone db@s test --pool ssd"),
+            ("-s", "-s"),
+        ] {
+            let expected = parse(&mut root, ours, false).unwrap_or_else(|| panic!("{ours}"));
+            assert_eq!(parse(&mut root, theirs, true), Some(expected), "{theirs}");
+        }
+    }
+
+    #[test]
+    fn value_that_is_given_twice_or_is_ambiguous_is_rejected() {
+        let mut root = command();
+        for line in [
+            "lu create rbd/a 1G --size 2G",
+            "lu create rbd/a --size 1G --size 2G",
+            "lu create rbd/a --size",
+            "lu create --size rbd/a",
+            "lu snap rm rbd/a@s t",
+            "lu snap rm rbd/a@s --snap t",
+            "lu snap purge rbd/a@s",
+            "lu rm rbd/a@s",
+            "lu rm rbd/a --snap s",
+            "lu rm --pool ssd rbd/a",
+            "lu rm --pool ssd --pool rbd a",
+            "apply a.yaml -i b.yaml",
+            "apply a.yaml b.yaml",
+        ] {
+            assert_eq!(parse(&mut root, line, true), None, "{line}");
+        }
+    }
+}
