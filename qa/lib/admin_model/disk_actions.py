@@ -147,6 +147,9 @@ def snapshot(world: World, choices: Choices) -> None:
     words = ("rbd snap create", f"{disk.name}@{name}") if _rbd_is_permitted(world, choices, disk) else ("lus lu snap create", disk.name, name)
     if world.on_image(disk, *words):
         record_snapshot(world, disk, name, mark)
+        if choices.chance("taken again", 0.2):
+            is_accepted = world.run("lus lu snap create", f"{disk.name}@{name}", "--fail-if-exists").ok
+            qa.require(not is_accepted, f"the older snapshot {disk.name}@{name} passed for a new one")
 
 
 @action("snapshots", 4, overlaps=True)
