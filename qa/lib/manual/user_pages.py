@@ -47,7 +47,6 @@ UNTRIED_PARTS = {
     "doc/hosts/ovirt.md": "takes oVirt",
     "doc/hosts/boot.md": "takes a floating portal and a guest; the suite lus/boot has the same steps",
     "doc/hosts/clusters.md": "takes a guest with sbd and the fence agents; the suite lus/platforms reads its settings",
-    "doc/disks.md#Disks with a short WWN": "takes a guest; the suite lus/platforms has the same steps",
     "doc/hosts/qemu.md": "takes a floating portal and a guest; qa/checks/floating-portals runs the driver in qemu-io",
 }
 UNTRIED = {
