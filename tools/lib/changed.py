@@ -139,6 +139,7 @@ WRITTEN_FOR: tuple[tuple[tuple[str, ...], tuple[str, ...]], ...] = (
     (("tools/helm/*", "tools/container/lusd-of-host", "lus-map/src/admin/caps.rs", "lusd/control/src/map/reconnect/key.rs"), ("qa kubernetes",)),
     (("tools/container/build", "tools/container/package", "tools/lib/packages.py"), ("qa container-build",)),
     (("lusd/rbd/src/*", "lusd/ceph/src/*", "lusd/block/src/*", "lusd/nvme/src/*copy.rs", "tools/lus/src/lu/*", "qa/lib/no_retry/*"), ("qa differential",)),
+    (("lusd/safeguards/src/*",), ("qa differential", "qa full-pool", "qa operations", "qa second-copies")),
     (("lusd/rados/src/*",), ("qa newer-ceph",)),
     (("tools/lib/cross.py", "tools/debian/shlibs.cross"), ("qa arm64",)),
     (("qa/load/src/iscsi*", "qa/load/src/nvme*", "qa/load/src/wire.rs"), ("hostile peers", "whole simulation")),

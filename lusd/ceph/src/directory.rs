@@ -17,7 +17,7 @@ const DIRECTORY: &str = "rbd_directory";
 /// The object that lists the images in the trash.
 const TRASH: &str = "rbd_trash";
 /// The object that lists the mirrored images.
-pub(crate) const MIRRORING: &str = "rbd_mirroring";
+pub const MIRRORING: &str = "rbd_mirroring";
 /// Number of ids looked up per operation. An OSD returns at most 1024 omap values at a time.
 const LOOKUP_BATCH: usize = 512;
 /// Buffer size for a pool name, including the NUL.

@@ -3,7 +3,7 @@
 //! librbd enters an object in the object map before it copies the object up from the parent. If the client dies or is
 //! fenced in between, the object map lists an object that does not exist. Reads still find the parent's data, but a
 //! flatten skips the object, so the data is lost once the parent is detached (Ceph tracker 68998).
-//! [`Image::copy_up_all`] must therefore run before each attempt to flatten.
+//! `lusd_safeguards::copy_up_all` must therefore run before each attempt to flatten.
 //!
 //! No other flatten may run meanwhile. Once the parent is detached, a trim removes its object, and an OSD cannot tell
 //! that object from one that a late copy-up has to create.
@@ -21,7 +21,8 @@ const LOOKUPS: usize = 64;
 /// Maximum size of one image read, in bytes.
 const READ_CHUNK: u64 = 4 << 20;
 
-pub(crate) fn object_name(header: &ImageHeader, number: u64) -> String {
+/// The name of an image's data object `number`.
+pub fn object_name(header: &ImageHeader, number: u64) -> String {
     format!("{}.{number:016x}", header.object_prefix)
 }
 
@@ -78,12 +79,12 @@ impl Image {
     /// Asks the header, because a read-only handle keeps reading the parent after another client's flatten has ended. A
     /// copy-up would then undo a host's trim, or store data that the parent got after its snapshot was removed. This
     /// only narrows the race with a flatten that the caller cannot exclude, such as that of `rbd`.
-    pub(crate) async fn still_has_parent(&self) -> Result<bool> {
+    pub async fn still_has_parent(&self) -> Result<bool> {
         Ok(self.header_pool()?.image_header(self.id(), &[]).await?.head_parent().is_some())
     }
 
     /// Reads the image data that maps to object `number`, up to image offset `end`.
-    pub(crate) async fn read_object(&self, header: &ImageHeader, number: u64, end: u64) -> Result<Vec<u8>> {
+    pub async fn read_object(&self, header: &ImageHeader, number: u64, end: u64) -> Result<Vec<u8>> {
         let mut content = Vec::new();
         for start in stripe_units(header, number) {
             let end = end.min(start + header.layout.contiguous());
@@ -95,7 +96,7 @@ impl Image {
     }
 
     /// Returns the parent overlap: the number of leading bytes that the image may read from its parent.
-    pub(crate) async fn overlap(&self) -> Result<u64> {
+    pub async fn overlap(&self) -> Result<u64> {
         self.call("rbd_get_overlap", |inner| {
             let mut overlap = 0;
             // SAFETY: the handle is live and `overlap` is a valid out pointer.

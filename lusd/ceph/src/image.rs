@@ -409,7 +409,11 @@ impl Image {
         Some(self.inner.data_pool_id).filter(|id| *id >= 0)
     }
 
-    pub(crate) fn header_pool(&self) -> Result<&Pool> {
+    /// The pool of the image's header.
+    ///
+    /// # Errors
+    /// [`Error::InvalidArgument`] for a handle without a pool.
+    pub fn header_pool(&self) -> Result<&Pool> {
         self.inner.pool.as_ref().ok_or(Error::InvalidArgument { what: "an image without a pool" })
     }
 

@@ -294,7 +294,7 @@ impl Image {
     /// Copies the object at `offset` up from the parent if it is missing, in one request that changes no data. librbd does
     /// that before a compare-and-write, which here replaces one byte with itself or fails.
     ///
-    /// With journaling, use [`Self::copy_up_directly`]. A replay that is shutting down dereferences a null completion for a
+    /// With journaling, use `lusd_safeguards::copy_up_directly`. A replay that is shutting down dereferences a null completion for a
     /// compare-and-write (`journal::Replay::handle_event`), in the next owner or in rbd-mirror.
     ///
     /// # Errors

@@ -39,14 +39,14 @@ impl Image {
     }
 
     /// Whether the last reports of `peers` other sites show a complete copy, of any age, and no running site lacks one.
-    pub(crate) async fn has_complete_copies(&self, peers: usize) -> Result<bool> {
+    pub async fn has_complete_copies(&self, peers: usize) -> Result<bool> {
         let sites = self.peer_reports().await?;
         Ok(sites.iter().filter(|(report, _)| report.contains(HAS_COPY)).count() >= peers
             && sites.iter().all(|(report, is_up)| report.contains(HAS_COPY) || !is_up))
     }
 
     /// Whether a running site reports that it is making its first copy, or a resync, with snapshot-based mirroring.
-    pub(crate) async fn is_in_full_copy(&self) -> Result<bool> {
+    pub async fn is_in_full_copy(&self) -> Result<bool> {
         let sites = self.peer_reports().await?;
         Ok(sites
             .iter()

@@ -62,7 +62,7 @@ impl Pool {
 
     /// Enters an object in the stored maps of an image and of its snapshots. Returns false if a snapshot lacks its map, as
     /// it does for a moment while it is created or removed.
-    pub(crate) async fn list_in_all_maps(&self, image_id: &str, number: u64) -> Result<bool> {
+    pub async fn list_in_all_maps(&self, image_id: &str, number: u64) -> Result<bool> {
         let map = format!("rbd_object_map.{image_id}");
         // A snapshot that is not in the header after this update will copy the updated map.
         self.list_in_map(&map, number).await?;

@@ -116,12 +116,7 @@ impl WriteOp {
 
     /// Calls a method of an object class that changes the object. `rados_exec` sends a call as a read, which newer OSDs
     /// may refuse for such a method.
-    pub(crate) fn exec(
-        self,
-        class: &'static CStr,
-        method: &'static CStr,
-        input: impl Into<Bytes>,
-    ) -> WriteOp {
+    pub fn exec(self, class: &'static CStr, method: &'static CStr, input: impl Into<Bytes>) -> WriteOp {
         self.step(WriteStep::Exec { class, method, input: input.into() })
     }
 }

@@ -84,7 +84,7 @@ impl Pool {
     }
 
     /// Whether an rbd-mirror daemon has an image open.
-    pub(crate) async fn is_watched_by_mirror(&self, image_id: &str) -> Result<bool> {
+    pub async fn is_watched_by_mirror(&self, image_id: &str) -> Result<bool> {
         Ok(!self.mirror_and_other_watchers(image_id).await?.0.is_empty())
     }
 

@@ -74,7 +74,7 @@ impl Image {
 
     /// Removes a snapshot. **This also succeeds for an unprotected snapshot that has clones**: librbd keeps it in the
     /// trash until the last clone is flattened. For an image that may be mirrored, use
-    /// [`remove_unless_mirror_needs`](Self::remove_unless_mirror_needs).
+    /// `lusd_safeguards::remove_unless_mirror_needs`.
     ///
     /// # Errors
     /// ENOENT; EBUSY if the snapshot is protected; EROFS if the lock owner rejects the request.
@@ -110,7 +110,7 @@ impl Image {
     }
 
     /// Removes a [half-removed](crate::SnapshotEntry::is_half_removed) snapshot, if it still exists.
-    pub(crate) async fn finish_snapshot_removal(&self, id: u64) -> Result<()> {
+    pub async fn finish_snapshot_removal(&self, id: u64) -> Result<()> {
         self.call("rbd_snap_remove_by_id", move |inner| {
             // SAFETY: the handle is live.
             let rc = unsafe { sys::rbd_snap_remove_by_id(inner.raw(), id) };

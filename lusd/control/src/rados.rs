@@ -177,10 +177,13 @@ pub trait ImageSnapshots: Send + Sync + 'static {
 
     /// Removes a snapshot if it exists, and finishes the removals that a failover has interrupted. Returns the reason if
     /// the snapshot must stay for rbd-mirror.
-    fn remove<'a>(&'a self, name: &'a str) -> Boxed<'a, Result<Option<lusd_ceph::MirrorWait>, Error>>;
+    fn remove<'a>(&'a self, name: &'a str) -> Boxed<'a, Result<Option<lusd_safeguards::MirrorWait>, Error>>;
 
     /// Returns the reason if a snapshot must stay for rbd-mirror.
-    fn mirror_wait<'a>(&'a self, name: &'a str) -> Boxed<'a, Result<Option<lusd_ceph::MirrorWait>, Error>>;
+    fn mirror_wait<'a>(
+        &'a self,
+        name: &'a str,
+    ) -> Boxed<'a, Result<Option<lusd_safeguards::MirrorWait>, Error>>;
 
     /// Returns a task that marks the image for a resync if a full copy meets an untrimmed snapshot. It keeps the image open.
     fn watch_full_copies(&self, _on_failure: Box<dyn Fn(&Error) + Send>) -> Option<Boxed<'static, ()>> {

@@ -122,7 +122,9 @@ impl Librbd for OpenImage {
     async fn copy_up(&self, parts: Vec<Part>) -> Result<(), Errno> {
         if self.space.is_journaled() {
             let numbers = Vec::from_iter(parts.iter().map(|part| part.object));
-            return Box::pin(self.image.copy_up_directly(numbers)).await.map_err(|error| error.errno());
+            return Box::pin(lusd_safeguards::copy_up_directly(&self.image, numbers))
+                .await
+                .map_err(|error| error.errno());
         }
         let requests = Vec::from_iter(parts.iter().map(|part| self.image.copy_up(part.offset)));
         let mut result = Ok(());

@@ -1,7 +1,6 @@
 //! Tests of the librados and librbd wrappers against a real cluster: `eval "$(tools/vstart env)"` first.
 
 mod chain;
-mod copy_up;
 mod fence;
 mod full;
 mod migration;

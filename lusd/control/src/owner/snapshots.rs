@@ -18,7 +18,7 @@ use lus_map::{Code, HealthSubject, LuId, LusMap};
 use lusd_block::gate::{LuEpoch, Quiesced};
 use lusd_block::lu::Unit;
 use lusd_block::service::BlockService;
-use lusd_ceph::MirrorWait;
+use lusd_safeguards::MirrorWait;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::task::JoinSet;

@@ -1,7 +1,7 @@
 //! Implements the traits of [`rados`](crate::rados) with librados and librbd.
 
 use super::ImageSnapshots;
-use lusd_ceph::MirrorWait;
+use lusd_safeguards::{MirrorWait, mirror_wait, remove_unless_mirror_needs, watch_full_copies};
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -399,7 +399,7 @@ impl ImageSnapshots for CephSnapshots {
         Box::pin(async move {
             for entry in self.pool.snapshot_entries(self.image.id()).await? {
                 if entry.is_named(name) || entry.is_half_removed() {
-                    match self.image.remove_unless_mirror_needs(&self.pool, &entry, false).await {
+                    match remove_unless_mirror_needs(&self.image, &self.pool, &entry, false).await {
                         Ok(Some(wait)) if entry.is_named(name) => return Ok(Some(wait)),
                         Err(error) if !error.is_not_found() => return Err(error),
                         _ => {}
@@ -414,13 +414,13 @@ impl ImageSnapshots for CephSnapshots {
         Box::pin(async move {
             let entries = self.pool.snapshot_entries(self.image.id()).await?;
             let id = entries.iter().find(|entry| entry.is_named(name)).map(|entry| entry.id);
-            self.image.mirror_wait(&self.pool, id.as_slice()).await
+            mirror_wait(&self.image, &self.pool, id.as_slice()).await
         })
     }
 
     fn watch_full_copies(&self, on_failure: Box<dyn Fn(&Error) + Send>) -> Option<Boxed<'static, ()>> {
         let (image, pool) = (self.image.clone(), self.pool.clone());
-        Some(Box::pin(async move { image.watch_full_copies(&pool, on_failure).await }))
+        Some(Box::pin(async move { watch_full_copies(&image, &pool, on_failure).await }))
     }
 
     fn refusals(&self) -> Option<tokio::sync::watch::Receiver<bool>> {

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use lus_map::health::Resync;
 use lus_map::{Backend, Lu, LuId, LusMap};
-use lusd_ceph::{Cluster, Features, ImageHeader, RESYNC_KEY};
+use lusd_ceph::{Cluster, Features, ImageHeader};
+use lusd_safeguards::{RESYNC_KEY, resync_mark};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 
@@ -49,7 +50,7 @@ pub(crate) async fn inspect(session: &Session, map: &LusMap) -> Findings {
             if header.head_parent().is_some() && !header.features.contains(Features::NON_PRIMARY) {
                 found.mirrored_clones.push(lu);
             }
-            if let Some(mark) = header.resync_mark(&global_id) {
+            if let Some(mark) = resync_mark(&header, &global_id) {
                 found.resyncs.push(Resync {
                     lu,
                     cause: mark.cause.to_owned(),

@@ -10,6 +10,7 @@ use lus_map::advice::printable;
 use lus_map::request::Request;
 use lus_map::{LuId, LuName};
 use lusd_ceph::{Chain, Counted, Errno, Features, Image, ImageHeader, MirrorState, OpenMode, Pool};
+use lusd_safeguards::{copy_up_all, mark_for_resync};
 use tokio::time::sleep;
 
 use super::disk::Disk;
@@ -70,7 +71,7 @@ pub(super) async fn flatten(session: &Session, name: &LuName) -> Result<Reply> {
     }
     // With journal-based mirroring too, the flatten ends the warning about a mirrored clone and may not repair its copy.
     match chain.header.features.contains(Features::JOURNALING) {
-        true => disk.pool.mark_for_resync(&disk.image_id, "a flatten").await?,
+        true => mark_for_resync(&disk.pool, &disk.image_id, "a flatten").await?,
         false => disk.mark_for_resync("a flatten").await?,
     }
     let flattened = copy_from_parent(session, &disk, &data_pool).await?;
@@ -111,7 +112,7 @@ async fn copy_from_parent(session: &Session, disk: &Disk, data_pool: &Pool) -> R
             if !session.claimed()?.is_repeated && has_interrupted_copyups(image, disk, data_pool).await? {
                 cancel_in_owner(session, disk).await?;
             }
-            Ok(image.copy_up_all(progress("Copying from parent")).await?)
+            Ok(copy_up_all(image, progress("Copying from parent")).await?)
         })
         .await?;
         let pass = disk

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use lus_map::advice::printable;
 use lus_map::command;
-use lusd_ceph::{Chain, Errno, Image, MirrorWait, OpenMode, SnapshotEntry, SnapshotKind};
+use lusd_ceph::{Chain, Errno, Image, OpenMode, SnapshotEntry, SnapshotKind};
+use lusd_safeguards::{MirrorWait, mark_for_resync, mirror_wait};
 use tokio::time::{Instant, sleep};
 
 use super::disk::Disk;
@@ -24,7 +25,7 @@ impl Disk {
             return Ok(None);
         }
         let ids = Vec::from_iter(snapshots.iter().map(|it| it.id));
-        self.with(OpenMode::ReadOnly, async |image| Ok(image.mirror_wait(&self.pool, &ids).await?)).await
+        self.with(OpenMode::ReadOnly, async |image| Ok(mirror_wait(image, &self.pool, &ids).await?)).await
     }
 
     /// Fails with EBUSY if `snapshots` must stay for a resync, or for an rbd-mirror that is not running. Changes nothing.
@@ -83,7 +84,7 @@ impl Disk {
     /// Makes health ask for a resync, if snapshot-based mirroring has a peer. Call this before `change`.
     pub(super) async fn mark_for_resync(&self, change: &str) -> Result<()> {
         if self.pool.snapshot_entries(&self.image_id).await?.iter().any(|it| !it.mirror_peers.is_empty()) {
-            self.pool.mark_for_resync(&self.image_id, change).await?;
+            mark_for_resync(&self.pool, &self.image_id, change).await?;
         }
         Ok(())
     }
@@ -99,7 +100,7 @@ pub(super) async fn check_may_detach(session: &Session, chain: &Chain) -> Result
     };
     let pool = session.cluster.pool_by_id(link.pool_id, Some(&link.namespace)).await?;
     let parent = Image::open_by_id(&pool, &link.image_id, OpenMode::ReadOnly).await?;
-    let wait = parent.mirror_wait(&pool, &[link.snapshot_id]).await;
+    let wait = mirror_wait(&parent, &pool, &[link.snapshot_id]).await;
     parent.close().await?;
     let Some(wait) = wait? else { return Ok(()) };
     let name = super::family::parent_name(session, &chain.header).await?.unwrap_or_default();

@@ -304,7 +304,7 @@ impl Disk {
         daemons::reopen_clones(session, &self.image_id).await?;
         let removed = self.with(OpenMode::ReadWrite, async |image| {
             for entry in &entries {
-                let kept = image.remove_unless_mirror_needs(&self.pool, entry, force).await;
+                let kept = lusd_safeguards::remove_unless_mirror_needs(image, &self.pool, entry, force).await;
                 if let Some(wait) = kept.map_err(|error| self.refused(error))? {
                     return Err(self.needed_by_mirror(wait));
                 }

@@ -5,6 +5,7 @@ mod backup;
 mod clones;
 mod commands;
 mod connected;
+mod copy_up;
 mod explanations;
 mod fail_if_exists;
 mod if_exists;

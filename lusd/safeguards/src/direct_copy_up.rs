@@ -12,11 +12,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use lusd_ceph::{
+    Errno, Error, Features, Image, ImageHeader, MigrationState, Pool, ReadOp, Result, WriteOp, object_name,
+};
 use tokio::task::JoinSet;
-
-use crate::flatten::object_name;
-use crate::migration::MigrationState;
-use crate::{Errno, Error, Features, Image, ImageHeader, Pool, ReadOp, Result, WriteOp};
 
 /// The number of objects in flight. It is librbd's default for a flatten.
 const COPY_UPS_MAX: usize = 10;
@@ -142,37 +141,35 @@ fn encode_sparse(content: &[u8]) -> Option<Vec<u8>> {
     (!extents.is_empty()).then_some(input)
 }
 
-impl Image {
-    /// Copies up each missing object for which the parent has data. `progress` gets the objects done and their total.
-    ///
-    /// # Errors
-    /// ENOSPC or EDQUOT in a full pool; any RADOS or librbd error.
-    pub async fn copy_up_all(&self, mut progress: impl FnMut(u64, u64)) -> Result<()> {
-        let Some(objects) = CloneObjects::of(self).await?.map(Arc::new) else { return Ok(()) };
-        let layout = objects.header.layout;
-        let total = objects.overlap.div_ceil(layout.object_size * layout.stripe_count) * layout.stripe_count;
-        let mut done = 0;
-        let mut on_copied = || {
-            done += 1;
-            progress(done, total);
-        };
-        let deferred = objects.copy_up_each(0..total, MissingMap::Defer, &mut on_copied).await?;
-        if !deferred.is_empty() {
-            tokio::time::sleep(SNAPSHOT_MAP_WAIT).await;
-            objects.copy_up_each(deferred.into_iter(), MissingMap::Ignore, &mut on_copied).await?;
-        }
-        Ok(())
+/// Copies up each missing object for which the parent has data. `progress` gets the objects done and their total.
+///
+/// # Errors
+/// ENOSPC or EDQUOT in a full pool; any RADOS or librbd error.
+pub async fn copy_up_all(image: &Image, mut progress: impl FnMut(u64, u64)) -> Result<()> {
+    let Some(objects) = CloneObjects::of(image).await?.map(Arc::new) else { return Ok(()) };
+    let layout = objects.header.layout;
+    let total = objects.overlap.div_ceil(layout.object_size * layout.stripe_count) * layout.stripe_count;
+    let mut done = 0;
+    let mut on_copied = || {
+        done += 1;
+        progress(done, total);
+    };
+    let deferred = objects.copy_up_each(0..total, MissingMap::Defer, &mut on_copied).await?;
+    if !deferred.is_empty() {
+        tokio::time::sleep(SNAPSHOT_MAP_WAIT).await;
+        objects.copy_up_each(deferred.into_iter(), MissingMap::Ignore, &mut on_copied).await?;
     }
+    Ok(())
+}
 
-    /// Like [`Self::copy_up`] for the objects with these numbers, but without an entry in the journal. The caller holds
-    /// the lock, and changes the objects next.
-    ///
-    /// # Errors
-    /// As [`Self::copy_up_all`].
-    pub async fn copy_up_directly(&self, numbers: Vec<u64>) -> Result<()> {
-        let Some(objects) = CloneObjects::of(self).await?.map(Arc::new) else { return Ok(()) };
-        objects.copy_up_each(numbers.into_iter(), MissingMap::Ignore, &mut || ()).await.map(drop)
-    }
+/// Like [`Image::copy_up`] for the objects with these numbers, but without an entry in the journal. The caller holds
+/// the lock, and changes the objects next.
+///
+/// # Errors
+/// As [`copy_up_all`].
+pub async fn copy_up_directly(image: &Image, numbers: Vec<u64>) -> Result<()> {
+    let Some(objects) = CloneObjects::of(image).await?.map(Arc::new) else { return Ok(()) };
+    objects.copy_up_each(numbers.into_iter(), MissingMap::Ignore, &mut || ()).await.map(drop)
 }
 
 #[cfg(test)]

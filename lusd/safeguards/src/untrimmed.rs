@@ -12,11 +12,11 @@ use std::ops::Range;
 use std::time::Duration;
 
 use bytes::Bytes;
+use lusd_ceph::{Error, Image, ImageUpdates, MIRRORING, Pool, ReadOp, Result, SnapshotEntry, WriteOp};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::directory::MIRRORING;
 use crate::mirror_guard::{follows_kept_snapshot, sync_point};
-use crate::{Error, Image, ImageUpdates, Pool, ReadOp, Result, SnapshotEntry, WriteOp};
+use crate::resync::mark_for_resync;
 
 /// Begins the omap key of a record. The snapshot's ID follows. The value comes from [`copies`], and is empty if the image
 /// had none.
@@ -56,33 +56,30 @@ fn end_of_full_copy(entries: &[SnapshotEntry]) -> Option<u64> {
     entries.iter().flat_map(|it| &it.mirror_peers).filter_map(oldest_of).max()
 }
 
-impl Pool {
-    /// Records that the snapshot `id` is about to be removed, if that could harm a full copy.
-    pub(crate) async fn record_removal(&self, image_id: &str, id: u64) -> Result<()> {
-        let may_be_mirrored = match self.read(MIRRORING, ReadOp::new().omap_vals_by_keys([MODE_KEY])).await {
-            Err(error) if error.is_not_found() => false,
-            reply => reply?.omap.contains_key(MODE_KEY),
-        };
-        if !may_be_mirrored {
-            return Ok(());
-        }
-        let entries = self.snapshot_entries(image_id).await?;
-        if follows_kept_snapshot(&entries, &[id]) {
-            let op = WriteOp::new().assert_exists().omap_set([(record_key(id), copies(&entries))]);
-            self.write(&Image::header_object_of(image_id), op).await?;
-        }
-        Ok(())
+/// Records that the snapshot `id` is about to be removed, if that could harm a full copy.
+pub(crate) async fn record_removal(pool: &Pool, image_id: &str, id: u64) -> Result<()> {
+    let may_be_mirrored = match pool.read(MIRRORING, ReadOp::new().omap_vals_by_keys([MODE_KEY])).await {
+        Err(error) if error.is_not_found() => false,
+        reply => reply?.omap.contains_key(MODE_KEY),
+    };
+    if !may_be_mirrored {
+        return Ok(());
     }
+    let entries = pool.snapshot_entries(image_id).await?;
+    if follows_kept_snapshot(&entries, &[id]) {
+        let op = WriteOp::new().assert_exists().omap_set([(record_key(id), copies(&entries))]);
+        pool.write(&Image::header_object_of(image_id), op).await?;
+    }
+    Ok(())
+}
 
-    /// The IDs of the removed snapshots that the OSDs of an image's data pool have yet to trim.
-    async fn trim_queue(&self, image_id: &str) -> Result<Vec<Range<u64>>> {
-        let pool_id = self.image_header(image_id, &[]).await?.data_pool_id.unwrap_or(self.id());
-        // As JSON, only `osd dump` has the queue, and its size grows with the number of OSDs.
-        let (text, _) =
-            self.cluster().mon_command(r#"{"prefix": "osd pool ls", "detail": "detail"}"#).await?;
-        parse_trim_queue(&String::from_utf8_lossy(&text), pool_id)
-            .ok_or_else(|| Error::Malformed { object: "osd pool ls".to_owned(), what: "removed_snaps_queue" })
-    }
+/// The IDs of the removed snapshots that the OSDs of an image's data pool have yet to trim.
+async fn trim_queue(pool: &Pool, image_id: &str) -> Result<Vec<Range<u64>>> {
+    let pool_id = pool.image_header(image_id, &[]).await?.data_pool_id.unwrap_or(pool.id());
+    // As JSON, only `osd dump` has the queue, and its size grows with the number of OSDs.
+    let (text, _) = pool.cluster().mon_command(r#"{"prefix": "osd pool ls", "detail": "detail"}"#).await?;
+    parse_trim_queue(&String::from_utf8_lossy(&text), pool_id)
+        .ok_or_else(|| Error::Malformed { object: "osd pool ls".to_owned(), what: "removed_snaps_queue" })
 }
 
 /// Finds a pool's queue in the output of `ceph osd pool ls detail`. Each interval is `START~LENGTH`, in hexadecimal.
@@ -169,84 +166,81 @@ impl<'a> Removals<'a> {
     }
 }
 
-impl Image {
-    /// Marks the image for a resync whenever a full copy meets an untrimmed snapshot. The image's owner runs this, and drops
-    /// the future before it closes the image. `pool` is the image's pool. While the check keeps failing, `on_failure` is
-    /// called after each attempt but the first.
-    pub async fn watch_full_copies(&self, pool: &Pool, on_failure: impl Fn(&Error)) {
-        let (mut updates, mut has_failed) = (self.watch_update(), false);
-        let mut note_result = move |error: Option<&Error>| {
-            // A single failure is normal when the owner is fenced.
-            if std::mem::replace(&mut has_failed, error.is_some())
-                && let Some(error) = error
-            {
-                tracing::warn!("cannot check the mirror for an early full copy, retrying: {error}");
-                on_failure(error);
-            }
-        };
-        loop {
-            let result = self.watch_until_trimmed(pool, &mut updates, &mut note_result).await;
-            note_result(result.as_ref().err());
-            if result.is_err() {
-                sleep(TRIM_POLL).await;
-            } else if updates.next().await.is_none() {
-                return;
-            }
+/// Marks the image for a resync whenever a full copy meets an untrimmed snapshot. The image's owner runs this, and drops
+/// the future before it closes the image. `pool` is the image's pool. While the check keeps failing, `on_failure` is
+/// called after each attempt but the first.
+pub async fn watch_full_copies(image: &Image, pool: &Pool, on_failure: impl Fn(&Error)) {
+    let (mut updates, mut has_failed) = (image.watch_update(), false);
+    let mut note_result = move |error: Option<&Error>| {
+        // A single failure is normal when the owner is fenced.
+        if std::mem::replace(&mut has_failed, error.is_some())
+            && let Some(error) = error
+        {
+            tracing::warn!("cannot check the mirror for an early full copy, retrying: {error}");
+            on_failure(error);
+        }
+    };
+    loop {
+        let result = watch_until_trimmed(image, pool, &mut updates, &mut note_result).await;
+        note_result(result.as_ref().err());
+        if result.is_err() {
+            sleep(TRIM_POLL).await;
+        } else if updates.next().await.is_none() {
+            return;
         }
     }
+}
 
-    /// Calls `note_result` after each round that has queried the monitors, with the error of that query.
-    async fn watch_until_trimmed(
-        &self,
-        pool: &Pool,
-        updates: &mut ImageUpdates,
-        note_result: &mut impl FnMut(Option<&Error>),
-    ) -> Result<()> {
-        let (header, mut next_query) = (self.header_object(), Instant::now() + TRIM_POLL);
-        let mut was_watched = false;
-        loop {
-            let records = pool.snapshot(&header, RECORD_PREFIX).await?.omap;
-            if records.is_empty() {
-                return Ok(());
+/// Calls `note_result` after each round that has queried the monitors, with the error of that query.
+async fn watch_until_trimmed(
+    image: &Image,
+    pool: &Pool,
+    updates: &mut ImageUpdates,
+    note_result: &mut impl FnMut(Option<&Error>),
+) -> Result<()> {
+    let (header, mut next_query) = (image.header_object(), Instant::now() + TRIM_POLL);
+    let mut was_watched = false;
+    loop {
+        let records = pool.snapshot(&header, RECORD_PREFIX).await?.omap;
+        if records.is_empty() {
+            return Ok(());
+        }
+        let entries = pool.snapshot_entries(image.id()).await?;
+        let mut removals = Removals::of(records, &entries);
+        if removals.records.is_empty() {
+            return Ok(());
+        }
+        if end_of_full_copy(&entries).is_some() {
+            removals.is_copying = image.is_in_full_copy().await?;
+        }
+        let mut pause = PEER_POLL;
+        if removals.are_being_copied() || Instant::now() >= next_query {
+            let queue = trim_queue(pool, image.id()).await;
+            if let Err(error) = &queue {
+                tracing::warn!("cannot tell whether removed snapshots are trimmed: {error}");
             }
-            let entries = pool.snapshot_entries(self.id()).await?;
-            let mut removals = Removals::of(records, &entries);
-            if removals.records.is_empty() {
-                return Ok(());
+            next_query = Instant::now() + TRIM_POLL;
+            let Decision { resync_up_to, outdated, trimmed } =
+                removals.decide(queue.as_deref().ok(), was_watched);
+            if let Some(end) = resync_up_to {
+                // The ID tells a resync that went wrong from the copy that it was to repair.
+                mark_for_resync(pool, image.id(), &format!("{CAUSE} (up to snapshot ID {end})")).await?;
+                pause = TRIM_POLL;
             }
-            if end_of_full_copy(&entries).is_some() {
-                removals.is_copying = self.is_in_full_copy().await?;
+            if !outdated.is_empty() {
+                let records =
+                    Vec::from_iter(outdated.into_iter().map(|id| (record_key(id), removals.copies.clone())));
+                pool.write(&header, WriteOp::new().assert_exists().omap_set(records)).await?;
             }
-            let mut pause = PEER_POLL;
-            if removals.are_being_copied() || Instant::now() >= next_query {
-                let queue = pool.trim_queue(self.id()).await;
-                if let Err(error) = &queue {
-                    tracing::warn!("cannot tell whether removed snapshots are trimmed: {error}");
-                }
-                next_query = Instant::now() + TRIM_POLL;
-                let Decision { resync_up_to, outdated, trimmed } =
-                    removals.decide(queue.as_deref().ok(), was_watched);
-                if let Some(end) = resync_up_to {
-                    // The ID tells a resync that went wrong from the copy that it was to repair.
-                    pool.mark_for_resync(self.id(), &format!("{CAUSE} (up to snapshot ID {end})")).await?;
-                    pause = TRIM_POLL;
-                }
-                if !outdated.is_empty() {
-                    let records = Vec::from_iter(
-                        outdated.into_iter().map(|id| (record_key(id), removals.copies.clone())),
-                    );
-                    pool.write(&header, WriteOp::new().assert_exists().omap_set(records)).await?;
-                }
-                if !trimmed.is_empty() {
-                    let keys = Vec::from_iter(trimmed.into_iter().map(record_key));
-                    pool.write(&header, WriteOp::new().assert_exists().omap_rm_keys(keys)).await?;
-                }
-                note_result(queue.as_ref().err());
+            if !trimmed.is_empty() {
+                let keys = Vec::from_iter(trimmed.into_iter().map(record_key));
+                pool.write(&header, WriteOp::new().assert_exists().omap_rm_keys(keys)).await?;
             }
-            was_watched = true;
-            if timeout(pause, updates.next()).await == Ok(None) {
-                return Ok(());
-            }
+            note_result(queue.as_ref().err());
+        }
+        was_watched = true;
+        if timeout(pause, updates.next()).await == Ok(None) {
+            return Ok(());
         }
     }
 }
@@ -276,7 +270,11 @@ mod tests {
         Vec::from_iter(snapshots.iter().map(|&(id, (name, peers))| SnapshotEntry {
             id,
             name: name.to_owned(),
-            kind: if peers.is_empty() { crate::SnapshotKind::User } else { crate::SnapshotKind::Mirror },
+            kind: if peers.is_empty() {
+                lusd_ceph::SnapshotKind::User
+            } else {
+                lusd_ceph::SnapshotKind::Mirror
+            },
             uses_parent: false,
             is_in_use: false,
             has_valid_object_map: true,

@@ -12,7 +12,10 @@
 
 use std::collections::BTreeMap;
 
-use crate::{Image, Pool, Result, SnapshotEntry, SnapshotKind};
+use lusd_ceph::{Image, Pool, Result, SnapshotEntry, SnapshotKind};
+
+use crate::resync::{awaits_resync, mark_for_resync};
+use crate::untrimmed::record_removal;
 
 /// Begins the name of the snapshot up to which journal-based mirroring is making a full copy.
 const SYNC_POINT_PREFIX: &str = ".rbd-mirror.";
@@ -109,52 +112,50 @@ impl<'a> Peers<'a> {
     }
 }
 
-impl Image {
-    /// Returns why the snapshots `ids` must stay for now, or `None` if they may be removed, oldest first. `pool` is the
-    /// image's pool.
-    ///
-    /// # Errors
-    /// Any error from librbd or RADOS.
-    pub async fn mirror_wait(&self, pool: &Pool, ids: &[u64]) -> Result<Option<MirrorWait>> {
-        let entries = pool.snapshot_entries(self.id()).await?;
-        let Some(peers) = Peers::of(&entries) else { return Ok(None) };
-        if follows_kept_snapshot(&entries, ids) && pool.awaits_resync(self.id()).await? {
-            return Ok(Some(MirrorWait::Resync));
-        }
-        let have_copies = self.has_complete_copies(peers.linked.len()).await?;
-        let is_attached = pool.is_watched_by_mirror(self.id()).await?;
-        Ok(Peers { have_copies, is_attached, ..peers }.wait(ids))
+/// Returns why the snapshots `ids` must stay for now, or `None` if they may be removed, oldest first. `pool` is the
+/// image's pool.
+///
+/// # Errors
+/// Any error from librbd or RADOS.
+pub async fn mirror_wait(image: &Image, pool: &Pool, ids: &[u64]) -> Result<Option<MirrorWait>> {
+    let entries = pool.snapshot_entries(image.id()).await?;
+    let Some(peers) = Peers::of(&entries) else { return Ok(None) };
+    if follows_kept_snapshot(&entries, ids) && awaits_resync(pool, image.id()).await? {
+        return Ok(Some(MirrorWait::Resync));
     }
+    let have_copies = image.has_complete_copies(peers.linked.len()).await?;
+    let is_attached = pool.is_watched_by_mirror(image.id()).await?;
+    Ok(Peers { have_copies, is_attached, ..peers }.wait(ids))
+}
 
-    /// Removes a user snapshot or a half-removed one, unless rbd-mirror needs it. Returns the reason if it stays. With
-    /// `force`, it is removed anyway, and the copy is marked for a resync. `pool` is the image's pool.
-    ///
-    /// # Errors
-    /// As [`remove_snapshot`](Self::remove_snapshot).
-    pub async fn remove_unless_mirror_needs(
-        &self,
-        pool: &Pool,
-        entry: &SnapshotEntry,
-        force: bool,
-    ) -> Result<Option<MirrorWait>> {
-        const CAUSE: &str = "the removal of a snapshot";
-        match self.mirror_wait(pool, &[entry.id]).await? {
-            Some(wait) if !force => return Ok(Some(wait)),
-            Some(_) => pool.mark_for_resync(self.id(), CAUSE).await?,
-            None => {}
-        }
-        pool.record_removal(self.id(), entry.id).await?;
-        match entry.kind {
-            SnapshotKind::Trashed => self.finish_snapshot_removal(entry.id).await?,
-            _ => self.remove_snapshot(&entry.name).await?,
-        }
-        // The check and the removal are not atomic, so a transfer may have begun between them.
-        let after = self.mirror_wait(pool, &[entry.id]).await;
-        if matches!(after, Ok(Some(MirrorWait::Transfer)) | Err(_)) {
-            pool.mark_for_resync(self.id(), CAUSE).await?;
-        }
-        Ok(None)
+/// Removes a user snapshot or a half-removed one, unless rbd-mirror needs it. Returns the reason if it stays. With
+/// `force`, it is removed anyway, and the copy is marked for a resync. `pool` is the image's pool.
+///
+/// # Errors
+/// As [`Image::remove_snapshot`].
+pub async fn remove_unless_mirror_needs(
+    image: &Image,
+    pool: &Pool,
+    entry: &SnapshotEntry,
+    force: bool,
+) -> Result<Option<MirrorWait>> {
+    const CAUSE: &str = "the removal of a snapshot";
+    match mirror_wait(image, pool, &[entry.id]).await? {
+        Some(wait) if !force => return Ok(Some(wait)),
+        Some(_) => mark_for_resync(pool, image.id(), CAUSE).await?,
+        None => {}
     }
+    record_removal(pool, image.id(), entry.id).await?;
+    match entry.kind {
+        SnapshotKind::Trashed => image.finish_snapshot_removal(entry.id).await?,
+        _ => image.remove_snapshot(&entry.name).await?,
+    }
+    // The check and the removal are not atomic, so a transfer may have begun between them.
+    let after = mirror_wait(image, pool, &[entry.id]).await;
+    if matches!(after, Ok(Some(MirrorWait::Transfer)) | Err(_)) {
+        mark_for_resync(pool, image.id(), CAUSE).await?;
+    }
+    Ok(None)
 }
 
 #[cfg(test)]

@@ -1,0 +1,20 @@
+//! Keeps operations of librbd and rbd-mirror from losing data. The daemon and `lus` both use these safeguards.
+//!
+//! - `mirror_guard` delays the removal of a snapshot that rbd-mirror still needs.
+//! - `untrimmed` detects a full copy by rbd-mirror that meets a removed snapshot.
+//! - `resync` marks an image whose copy at another site may be wrong.
+//! - `direct_copy_up` creates a clone's objects before a flatten or a write could lose them.
+//!
+//! This is policy on top of the bindings in `lusd-ceph`, which do not call it. lusd/rbd/README.md lists the assumptions
+//! about Ceph.
+#![forbid(unsafe_code)]
+
+mod direct_copy_up;
+mod mirror_guard;
+mod resync;
+mod untrimmed;
+
+pub use direct_copy_up::{copy_up_all, copy_up_directly};
+pub use mirror_guard::{MirrorWait, mirror_wait, remove_unless_mirror_needs};
+pub use resync::{RESYNC_KEY, ResyncMark, mark_for_resync, resync_mark};
+pub use untrimmed::watch_full_copies;
