@@ -12,8 +12,8 @@ import admin
 import cdbs
 import clusters
 import qa
-from admin_model.initiator import GOOD, Initiator, Lost, Session
 from health_checks import health_scenarios as health
+from initiator import GOOD, Initiator, Lost, Session
 
 # The container's entry point restarts a daemon and keeps its listeners, as systemd does.
 SUPERVISE = "import pathlib, runpy, sys; sys.exit(runpy.run_path(sys.argv[1])['Supervisor'](sys.argv[3:], pathlib.Path(sys.argv[2])).run())"

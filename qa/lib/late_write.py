@@ -5,7 +5,7 @@ import time
 from collections.abc import Callable
 
 import qa
-from admin_model.initiator import BUSY, GOOD
+from initiator import BUSY, GOOD
 from slow_relay import SlowRelay
 
 # Longer than the stall bound, and shorter than the timeouts of the initiators.

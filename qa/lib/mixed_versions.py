@@ -13,8 +13,8 @@ from typing import Any
 
 import faults
 import qa
-from admin_model.initiator import Initiator
 from admin_model.nvme_multipath import NvmeHost
+from initiator import Initiator
 
 TARGET, SUBSYSTEM = f"{qa.IQN}:mixed", "nqn.2026-11.io.lus.qa:mixed"
 IMAGES = {TARGET: "rbd/qa-mixed-iscsi", SUBSYSTEM: "rbd/qa-mixed-nvme"}

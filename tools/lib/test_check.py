@@ -445,7 +445,7 @@ class OwnFiles(unittest.TestCase):
             ("qa/checks/kill", "qa kill", "qa cli"),
             ("qa/lib/platforms/watchdogs.py", "suite platforms watchdogs", "suite nvme"),
             ("qa/lib/admin_model/access_actions.py", "suite admin-model", "qa packages"),
-            ("qa/lib/admin_model/initiator.py", "qa native-reads", "tests"),
+            ("qa/lib/initiator.py", "qa native-reads", "tests"),
             ("qa/lib/thrash.py", "suite thrash", "qa cli"),
             ("qa/lib/vm/image.py", "suite kernel", "clippy"),
             ("qa/suites/lus/nvme/workload/tls.yaml", "suite nvme tls", "suite smoke"),

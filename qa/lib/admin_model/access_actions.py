@@ -6,10 +6,10 @@ import qa
 from admin_model.action import action
 from admin_model.choice import Choices, NotApplicable
 from admin_model.disk_actions import is_unit
-from admin_model.initiator import CHAP_NAME
 from admin_model.model import Disk, Group, Host, Target
 from admin_model.verify import check_login
 from admin_model.world import REALLY, World
+from initiator import CHAP_NAME
 
 GROUP = "group"
 # Reserved for documentation (RFC 5737), so no daemon has a portal there.

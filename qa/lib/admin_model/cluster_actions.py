@@ -11,12 +11,12 @@ from admin_model.access_actions import new_secret, secret_options
 from admin_model.action import action
 from admin_model.choice import Choices, NotApplicable
 from admin_model.disk_actions import is_unit
-from admin_model.initiator import CHAP_NAME
 from admin_model.ledger import Kind, held_keys
 from admin_model.model import Disk, State, Target
 from admin_model.site import COMMAND_S
 from admin_model.verify import listed_group_snapshots
 from admin_model.world import REALLY, Backup, World
+from initiator import CHAP_NAME
 
 
 def require_whole_cluster(world: World) -> None:

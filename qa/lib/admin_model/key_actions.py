@@ -15,11 +15,11 @@ from admin_model.access_actions import new_secret
 from admin_model.action import action
 from admin_model.choice import Choices, NotApplicable
 from admin_model.cluster_actions import require_whole_cluster
-from admin_model.initiator import CHAP_NAME
 from admin_model.ledger import Key, Kind, Login, Pair, expected_logins
 from admin_model.model import Host, Target
 from admin_model.verify import verify
 from admin_model.world import World
+from initiator import CHAP_NAME
 
 CODE = "LUS_WITHDRAWN_KEY_IN_USE"
 # Only guards against a hang. The daemons check their connections every 5 s.

@@ -5,6 +5,8 @@ import enum
 import zlib
 from collections.abc import Iterator
 
+from initiator import Identity
+
 # The scope of the disk group's schedules. The scope of a disk's own schedule is the disk's key.
 GROUP_SCOPE = "group"
 # A scope and an interval.
@@ -19,18 +21,6 @@ class State(enum.Enum):
     TRASHED = enum.auto()
     # An image without a logical unit.
     DETACHED = enum.auto()
-
-
-@dataclasses.dataclass(frozen=True)
-class Identity:
-    """How a host recognizes a disk."""
-
-    wwn: str
-    serial: str
-    vendor: str
-    product: str
-    block_size: int
-    physical_block_size: int
 
 
 @dataclasses.dataclass(eq=False)

@@ -6,10 +6,10 @@ import qa
 from admin_model.action import action
 from admin_model.choice import Choices, NotApplicable
 from admin_model.cluster_actions import require_whole_cluster
-from admin_model.initiator import Initiator
 from admin_model.model import Disk, State, difference, stamp
 from admin_model.site import COMMAND_S
 from admin_model.world import World
+from initiator import Initiator
 
 # The smallest object size of the model's images. Only a read inside one object is native.
 PIECE = 16 << 10

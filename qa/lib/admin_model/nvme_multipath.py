@@ -8,7 +8,7 @@ import uuid
 from collections.abc import Callable
 
 import qa
-from admin_model.initiator import RETRY_PAUSE_S, RETRY_S
+from initiator import RETRY_PAUSE_S, RETRY_S
 from nvme_host import IDENTIFY, PATH_ERROR_TYPE, READ, WRITE, Controller, Host, NvmeError, Rejected
 
 WRITE_PROTECTED = 0x20

@@ -6,10 +6,10 @@ import time
 from collections.abc import Iterator
 
 import qa
-from admin_model.initiator import RETRY_S, Lost, Session
 from admin_model.ledger import Kind, Login, Pair, is_nvme, secret_kind
 from admin_model.nvme_multipath import KATO_MS
 from admin_model.world import World
+from initiator import RETRY_S, Lost, Session
 from nvme_host import READ, Controller, Host, NvmeError, Rejected
 
 # The number of a host's newest keys of one kind that are tried. A daemon delays a name after 8 failures in a row.

@@ -5,9 +5,9 @@ import json
 import qa
 from admin_model.action import action
 from admin_model.choice import Choices
-from admin_model.initiator import DATA_PROTECT, Initiator, IoError
 from admin_model.verify import SETTLE_S
 from admin_model.world import REALLY, World
+from initiator import DATA_PROTECT, Initiator, IoError
 
 # No host logs in from this address.
 ELSEWHERE = "127.9.9.9"

@@ -4,10 +4,10 @@ import nvme_tls
 import qa
 from admin_model.action import action
 from admin_model.choice import Choices, NotApplicable
-from admin_model.initiator import RETRY_S
 from admin_model.model import Host
 from admin_model.nvme_multipath import NvmeHost
 from admin_model.world import World
+from initiator import RETRY_S
 
 
 def _choose(world: World, choices: Choices, needs_key: bool) -> tuple[NvmeHost, Host]:

@@ -6,10 +6,10 @@ from typing import Any
 
 import qa
 from admin_model import retention
-from admin_model.initiator import DATA_PROTECT, NOT_READY, Initiator, IoError
 from admin_model.model import GROUP_SCOPE, Disk, Limits, ScheduleKey, State, Target, difference, stamp
 from admin_model.nvme_multipath import NvmeHost
 from admin_model.world import World
+from initiator import DATA_PROTECT, NOT_READY, Initiator, IoError
 
 # How long a change of the configuration may take to reach hosts. It only guards against a hang. Content is never waited for.
 SETTLE_S = 30

@@ -8,13 +8,13 @@ from typing import Any
 
 import qa
 from admin_model.choice import Choices
-from admin_model.initiator import Initiator
 from admin_model.ledger import FileUse, Ledger
 from admin_model.model import Disk, Host, Limits, Model, Portal, ScheduleKey, Snapshot, State, Target
 from admin_model.nvme_multipath import NvmeHost
 from admin_model.reader import Reader
 from admin_model.site import COMMAND_S, Process, Result, Site
 from admin_model.writer import Writer
+from initiator import Initiator
 
 REALLY = "--yes-i-really-mean-it"
 # The commands and requests whose result depends on remembered restrictions.

@@ -4,8 +4,8 @@ import random
 import threading
 
 import qa
-from admin_model.initiator import Initiator
 from admin_model.model import Disk, difference, stamp
+from initiator import Initiator
 
 PAUSE_S = 0.03
 # Each disk is written in one of four interleaved sets of stripes. A clone so keeps reading most of its data from its parents.

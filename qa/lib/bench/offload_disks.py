@@ -11,8 +11,8 @@ import cdbs
 import clusters
 import nvme_host
 import qa
-from admin_model.initiator import Initiator
 from bench import sides
+from initiator import Initiator
 
 BLOCK = 512
 # Without this option, librbd would ignore the discards of less than 64 KiB, which lusd executes.

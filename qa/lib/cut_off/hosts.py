@@ -11,11 +11,11 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Protocol
 
+import initiator
 import nvme_host
 import qa
-from admin_model import initiator
-from admin_model.initiator import Lost
 from admin_model.nvme_multipath import KATO_MS
+from initiator import Lost
 from portals.portal_testbed import log_in
 
 SUBSYSTEM = "nqn.2026-11.io.lus:partitions"

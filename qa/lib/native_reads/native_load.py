@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 import clusters
 import native
 import qa
-from admin_model.initiator import Initiator
+from initiator import Initiator
 from native import NATIVE, Counts
 from native_reads import native_testbed as testbed
 from native_reads.native_testbed import BLOCK, KIB, POLL_S, SETTLED_S, Disk

@@ -12,8 +12,8 @@ import admin
 import clusters
 import native
 import qa
-from admin_model.initiator import Initiator
 from health_checks import health_scenarios as health
+from initiator import Initiator
 from native import NATIVE, Counts, Meter, Status
 
 # isort: split

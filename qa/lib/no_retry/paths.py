@@ -6,9 +6,9 @@ import contextlib
 import struct
 from collections.abc import AsyncIterator, Callable, Coroutine
 
+import initiator
 import nvme_host
 import qa
-from admin_model import initiator
 
 BLOCK = 512
 # The default command timeout of Linux and FreeBSD for NVMe, and of Linux for SCSI.

@@ -15,7 +15,7 @@ import time
 from collections.abc import AsyncIterator, Sequence
 
 import qa
-from admin_model.initiator import ABORTED_COMMAND, BUSY, CHECK_CONDITION, GOOD, NOT_READY, TASK_ABORTED, TASK_SET_FULL, UNIT_ATTENTION
+from initiator import ABORTED_COMMAND, BUSY, CHECK_CONDITION, GOOD, NOT_READY, TASK_ABORTED, TASK_SET_FULL, UNIT_ATTENTION
 from outages.hosts import Setup
 from outages.load import Device, IoError
 

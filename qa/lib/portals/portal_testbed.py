@@ -15,8 +15,8 @@ from typing import Any
 import clusters
 import network  # In tools/lib, which `clusters` has added to the path.
 import qa
-from admin_model.initiator import GOOD, UNIT_ATTENTION, Session
 from health_checks import health_scenarios as health
+from initiator import GOOD, UNIT_ATTENTION, Session
 
 TARGET = f"{qa.IQN}:portals"
 DISK = "rbd/portals"

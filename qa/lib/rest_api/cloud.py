@@ -6,8 +6,8 @@ from typing import Any
 import clusters
 import guest
 import qa
-from admin_model.initiator import Initiator, IoError
 from health_checks.health_scenarios import await_cleared, await_raised
+from initiator import Initiator, IoError
 
 TARGET = f"{qa.IQN}:cloud"
 NODE = guest.INITIATOR

@@ -2,7 +2,7 @@
 
 import clusters
 import qa
-from admin_model.initiator import DATA_PROTECT, Initiator, IoError
+from initiator import DATA_PROTECT, Initiator, IoError
 from qemu_host import Host
 from rest_api import cinder_driver, rest
 from rest_api.dashboard import Dashboard

@@ -1,13 +1,13 @@
 """A host with one libiscsi session for each portal. It retries what a multipath driver retries, and reports everything else as an error."""
 
 import contextlib
+import dataclasses
 import struct
 import subprocess
 import threading
 import time
 
 import qa
-from admin_model.model import Identity
 
 CHAP_NAME = "model"
 # How long a command may be retried. The daemons report an error after 15 s, so this only guards against a hang.
@@ -17,6 +17,18 @@ CHUNK = 1 << 20
 GOOD, CHECK_CONDITION, BUSY, TASK_SET_FULL, TASK_ABORTED = 0x00, 0x02, 0x08, 0x28, 0x40
 NOT_READY, UNIT_ATTENTION, DATA_PROTECT, ABORTED_COMMAND = 0x2, 0x6, 0x7, 0xB
 ALUA_STATES = (0x040A, 0x040B, 0x040C)
+
+
+@dataclasses.dataclass(frozen=True)
+class Identity:
+    """How a host recognizes a disk."""
+
+    wwn: str
+    serial: str
+    vendor: str
+    product: str
+    block_size: int
+    physical_block_size: int
 
 
 class Lost(Exception):
