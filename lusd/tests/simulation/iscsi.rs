@@ -6,6 +6,7 @@
 mod barriers;
 mod host;
 mod numbering;
+pub(crate) mod pauses;
 mod scenarios;
 mod session;
 mod tests;

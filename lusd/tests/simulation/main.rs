@@ -44,6 +44,7 @@ mod objects;
 mod oracle;
 mod outages;
 mod overload;
+mod pauses;
 mod peer_session;
 mod portals;
 mod process;

@@ -13,6 +13,7 @@ mod command;
 mod equivalence;
 mod fabric;
 mod host;
+pub(crate) mod pauses;
 mod queue;
 mod random;
 mod scenarios;

@@ -45,8 +45,8 @@ pub(crate) const SUBSYSTEM: &str = "nqn.2026-11.io.lus:simulation";
 pub(crate) const DAEMONS: usize = 3;
 pub(crate) const HOSTS: usize = 2;
 pub(crate) const SHARDS: usize = 2;
-/// The lowest limits that the options permit, so that the writes of an NVMe host can reach them.
-const NVME_BUFFERS: BufferLimits = BufferLimits { total: 8 << 20, connection: 8 << 20 };
+/// The lowest limits that the options permit, so that the writes of one host can reach them.
+pub(crate) const SMALLEST_BUFFERS: BufferLimits = BufferLimits { total: 8 << 20, connection: 8 << 20 };
 /// Linux times a command out after this time. By then, a daemon has also dropped the commands of a host that has left
 /// without closing its connection.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
@@ -106,8 +106,7 @@ pub(crate) struct Daemon {
 }
 
 impl Daemon {
-    fn start(index: usize, protocol: Protocol, lus: usize) -> Self {
-        let buffers = if protocol == Protocol::Nvme { NVME_BUFFERS } else { BufferLimits::default() };
+    fn start(index: usize, buffers: BufferLimits, lus: usize) -> Self {
         let sessions = Arc::<Sessions>::default();
         let block = BlockService::new(SHARDS, STALL_BOUND, Arc::default(), sessions.clone());
         let tasks = TaskService::new(block.clone(), sessions, buffers, open_peer_session);
@@ -167,13 +166,24 @@ pub(crate) struct Cluster {
 impl Cluster {
     /// Starts a cluster with one LU for each of `owners`. All hosts have the first `luns` LUs.
     pub(crate) async fn start(sim: Arc<Sim>, protocol: Protocol, owners: &[usize], luns: usize) -> Rc<Self> {
+        let buffers = if protocol == Protocol::Nvme { SMALLEST_BUFFERS } else { BufferLimits::default() };
+        Self::start_with(sim, protocol, owners, luns, buffers).await
+    }
+
+    pub(crate) async fn start_with(
+        sim: Arc<Sim>,
+        protocol: Protocol,
+        owners: &[usize],
+        luns: usize,
+        buffers: BufferLimits,
+    ) -> Rc<Self> {
         let cluster = Rc::new(Self {
             sim,
             protocol,
             lus: owners.iter().map(|_| Lu::default()).collect(),
             map: Map::new(luns).into(),
             records: Records::default(),
-            daemons: std::array::from_fn(|index| Daemon::start(index, protocol, owners.len())),
+            daemons: std::array::from_fn(|index| Daemon::start(index, buffers, owners.len())),
             links: Default::default(),
             placement: Default::default(),
         });
@@ -221,6 +231,15 @@ impl Cluster {
     /// Sets the QoS limits of an LU. Under a limit, handovers may take seconds too.
     pub(crate) fn limit(&self, lu: usize, limits: Limits) {
         self.daemons.iter().for_each(|daemon| daemon.units[lu].set_limits(limits));
+    }
+
+    /// Makes each daemon learn that an LU's image has objects of another size.
+    pub(crate) fn set_object_size(&self, lu: usize, object_bytes: u64) {
+        for daemon in &self.daemons {
+            let scsi = &daemon.units[lu].scsi;
+            scsi.set_limits(lusd_scsi::Limits { object_bytes, ..scsi.limits() }).unwrap();
+            daemon.block().note_change();
+        }
     }
 
     /// Stalls one shard of a daemon.

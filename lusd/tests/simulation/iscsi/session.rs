@@ -21,6 +21,7 @@ use tokio::time::{Instant, sleep_until};
 use super::cluster::{TARGET, host_name};
 use super::network::Socket;
 use super::numbering::Numbering;
+use crate::data_path::log::End;
 use crate::sim::{Sim, report};
 
 /// The most data that a host sends in one PDU.
@@ -51,6 +52,19 @@ struct Pending {
 
 /// The PDU that ends a task, and the task's Data-In.
 pub(super) type Response = (Pdu, Bytes);
+
+pub(super) fn decode((status, data): Response) -> End {
+    const UNIT_ATTENTION: u8 = 6;
+    // The sense data has the fixed format, and follows its length.
+    let sense = [4, 14, 15].map(|at| status.data.get(at).copied().unwrap_or(0));
+    match (status.header[3], sense) {
+        (0, _) => End::Good(data),
+        (2, [UNIT_ATTENTION, asc, ascq]) => End::UnitAttention(asc, ascq),
+        (0x18, _) => End::Conflict,
+        (0x40, _) => End::TaskAborted,
+        (status, sense) => End::Failed(status, sense),
+    }
+}
 
 /// A command that has been sent.
 pub(super) struct Submitted {

@@ -2,6 +2,7 @@
 //! loss. An LU's next owner knows only what the LU's record holds.
 
 use std::cell::{Cell, RefCell};
+use std::ops::Range;
 use std::rc::Rc;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -16,7 +17,7 @@ use lusd_control::owner::reservations::{
 };
 use lusd_scsi::AccessState;
 use tokio::task::{JoinHandle, spawn_local};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::records::KeyLog;
 use super::router::key;
@@ -73,9 +74,14 @@ impl Cluster {
         unit.scsi.restore_handover_state(handover_from_stored(&record.unsettled));
         unit.adopt_barriers(&record.barriers);
         unit.serve(LuEpoch(epoch), backend::shared(self.image(lu, epoch)));
-        state.owner.set(index);
         state.moved.set(self.sim.now());
         state.reservations.replace(Some(spawn_local(self.clone().serve_reservations(lu, record))));
+        self.place(lu, index);
+    }
+
+    /// Tells all daemons that the daemon `index` is to own the LU.
+    fn place(&self, lu: usize, index: usize) {
+        self.lus[lu].owner.set(index);
         for (own, daemon) in self.daemons.iter().enumerate() {
             self.set_port_groups(own, lu);
             match self.protocol {
@@ -163,6 +169,51 @@ impl Cluster {
         self.daemons[from].block().note_change();
         sleep(gap(unit)).await;
         self.take_over(lu, to.unwrap_or_else(|| self.successor(from))).await;
+    }
+
+    /// Lets the owner release `lus`. The daemon `to` cannot acquire them before `until`.
+    pub(crate) async fn hand_over_until(self: &Rc<Self>, lus: Range<usize>, to: usize, until: Instant) {
+        for lu in lus.clone() {
+            let unit = &self.daemons[self.lus[lu].owner.get()].units[lu];
+            self.pause_reservations(lu).await;
+            unit.stop(AccessState::Standby).await;
+            self.record_release(unit).await;
+        }
+        self.acquire_at(lus, to, until).await;
+    }
+
+    /// Kills the owner of `lus`, which restarts at `until`. The daemon `to` cannot acquire them sooner. It takes the
+    /// dead daemon's other LUs over after `detection_ms`.
+    pub(crate) async fn lose_owner(
+        self: &Rc<Self>,
+        lus: Range<usize>,
+        to: usize,
+        detection_ms: u64,
+        until: Instant,
+    ) {
+        let index = self.lus[lus.start].owner.get();
+        let lost = self.lus_of(index);
+        self.kill(index);
+        sleep(Duration::from_millis(detection_ms)).await;
+        lus.clone().for_each(|lu| self.lus[lu].owner.set(to));
+        self.declare_down(index, Some(to)).await;
+        for lu in lus.clone() {
+            self.daemons.iter().for_each(|daemon| daemon.units[lu].barriers.note_owner_change());
+        }
+        self.acquire_at(lus, to, until).await;
+        self.rejoin(index, &lost).await;
+    }
+
+    async fn acquire_at(self: &Rc<Self>, lus: Range<usize>, to: usize, time: Instant) {
+        for lu in lus.clone() {
+            self.sim.note(|| format!("daemon {to} waits for disk {lu}"));
+            self.daemons[to].units[lu].scsi.set_access(AccessState::Transitioning);
+            self.place(lu, to);
+        }
+        sleep_until(time).await;
+        for lu in lus {
+            self.take_over(lu, to).await;
+        }
     }
 
     /// Moves an LU while commands wait at its gate. They go on after `hold`, when the next owner serves.

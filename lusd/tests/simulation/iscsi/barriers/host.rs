@@ -13,7 +13,7 @@ use crate::data_path::cluster::{Cluster, Revocation};
 use crate::data_path::log::{End, Event, Log, Sent};
 use crate::data_path::network::Link;
 use crate::iscsi::host::PATIENT_TIMEOUT;
-use crate::iscsi::session::{Initiator, Response, Session, Submitted};
+use crate::iscsi::session::{Initiator, Session, Submitted, decode};
 use crate::sim::report;
 
 /// How often a host tries a command that fails for a passing reason.
@@ -243,18 +243,5 @@ impl Host {
             }
             nexus.connections.iter().for_each(|connection| connection.forget_all());
         }
-    }
-}
-
-fn decode((status, data): Response) -> End {
-    const UNIT_ATTENTION: u8 = 6;
-    // The sense data has the fixed format, and follows its length.
-    let sense = [4, 14, 15].map(|at| status.data.get(at).copied().unwrap_or(0));
-    match (status.header[3], sense) {
-        (0, _) => End::Good(data),
-        (2, [UNIT_ATTENTION, asc, ascq]) => End::UnitAttention(asc, ascq),
-        (0x18, _) => End::Conflict,
-        (0x40, _) => End::TaskAborted,
-        (status, sense) => End::Failed(status, sense),
     }
 }
