@@ -89,8 +89,9 @@ class Path:
                     self._requests, self.lost_at = None, time.monotonic()
                 while self._pending:
                     self._pending.popitem()[1].set_result(None)
-                with contextlib.suppress(ProcessLookupError):
-                    process.kill()
+                if not process.stdout.at_eof():
+                    with contextlib.suppress(ProcessLookupError):
+                        process.kill()
                 await process.wait()
             await asyncio.sleep(LOGIN_PAUSE_S)
 
