@@ -1,15 +1,20 @@
 //! The mappings through which hosts have or had their disks, and the successors of removed targets.
 //!
 //! A restriction returns only in the target that had it. Clients rename a target by removing it and creating another, so
-//! a *successor* counts as the same target. That is a target that is new or unused, and that gives a host of the removed
-//! target one of its former disks.
+//! a *successor* counts as the same target. That is a new target that gives a host of the removed target one of its
+//! former disks.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use super::entry::DiskIndex;
 use super::{Access, Audience, Disk, Entry, Remembered, Removal, is_real};
 use crate::model::LunMapping;
 use crate::value::id::{Iqn, LuId};
+
+/// An unused target also counts as new if it seems this much older than the removal. The two times may come from the
+/// clocks of different machines.
+const CLOCK_TOLERANCE: Duration = Duration::from_secs(3600);
 
 /// A mapping from before a change.
 #[derive(Clone, Copy)]
@@ -26,6 +31,8 @@ pub(super) struct Overlap<'a> {
     pub(super) host: Option<&'a Iqn>,
     pub(super) lu: LuId,
     pub(super) is_gain: bool,
+    /// Whether only the openness of `from` suggests that the host used the route.
+    pub(super) is_presumed: bool,
 }
 
 /// The routes to the disks of the targets that a change touches.
@@ -117,7 +124,9 @@ impl<'a> Routes<'a> {
                     let is_gain = self.after.reaches((to, host), lu);
                     let route = self.route((from, host), lu).filter(|route| !route.is_superseded());
                     if let Some(route) = route.filter(|_| is_gain != self.before.reaches((to, host), lu)) {
-                        found.push(Overlap { route, from, to, host, lu, is_gain });
+                        let is_known = host.is_some_and(|host| known.is_some_and(|all| all.contains(host)));
+                        let is_presumed = !is_known && !routes.contains_key(&host);
+                        found.push(Overlap { route, from, to, host, lu, is_gain, is_presumed });
                     }
                 }
             }
@@ -127,17 +136,19 @@ impl<'a> Routes<'a> {
 
     fn find_successions(&self) -> BTreeSet<(&'a Iqn, &'a Iqn)> {
         let mut unused = BTreeMap::new();
-        let is_succession = |&&Overlap { route, from, to, host, lu, is_gain }: &&Overlap<'a>| {
-            let is_new = match (self.before.map.target(to), route) {
-                (Some(target), Route::Removed(_, removal)) => target.created >= removal.when,
-                (target, _) => target.is_none(),
+        let is_succession = |&&Overlap { route, from, to, host, lu, is_gain, .. }: &&Overlap<'a>| {
+            let (is_new, is_recent) = match (self.before.map.target(to), route) {
+                (Some(target), Route::Removed(_, removal)) => {
+                    (target.created >= removal.when, target.created.distance(removal.when) <= CLOCK_TOLERANCE)
+                }
+                (target, _) => (target.is_none(), true),
             };
             is_gain
                 && self.after.map.target(from).is_none()
                 && from.is_nqn() == to.is_nqn()
                 // A host that had the disk in this very target only returns to it.
                 && !matches!(self.route((to, host), lu), Some(Route::Removed(..)))
-                && (is_new || *unused.entry(to).or_insert_with(|| self.before.is_unused(to)))
+                && (is_new || (is_recent && *unused.entry(to).or_insert_with(|| self.before.is_unused(to))))
         };
         self.overlaps.iter().filter(is_succession).map(|overlap| (overlap.from, overlap.to)).collect()
     }

@@ -3,8 +3,8 @@
 //! Invariants:
 //! - If a login, a read or a write is possible only after the change, a widening names its host, target or disk.
 //! - A rule that goes away together with the access that it restricted is no widening, until that access returns.
-//! - A host is compared with its earlier access to the same target, or to the one that this target succeeds. The rules of
-//!   other targets are only reported, unless the change itself moves the host's disk from one target to another.
+//! - A host is compared with its earlier access to the same target, or to the one that this target succeeds. If its disk
+//!   moves from any other target, the rules there may or may not be wanted, so their end needs a confirmation.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -29,14 +29,16 @@ pub struct Ended {
     pub is_return: bool,
     /// Whether other rules have the same effect, so that no access widens.
     pub is_covered: bool,
-    /// Whether the restriction was made for another target, so that it neither returns nor needs a confirmation.
+    /// Whether the restriction was made for another target, so that it does not return.
     pub is_foreign: bool,
+    /// Whether the restriction is foreign, and so unlikely to be wanted that its end is only reported.
+    pub is_waived: bool,
 }
 
 impl Ended {
     /// Whether a request passes that the restriction has rejected. Only that may need a confirmation.
     pub fn widens(&self) -> bool {
-        !self.is_covered && !self.is_foreign && self.restriction.denies()
+        !self.is_covered && !self.is_waived && self.restriction.denies()
     }
 }
 
@@ -127,6 +129,15 @@ fn login_entry((target, host): Audience<'_>) -> Entry {
     host.map_or_else(|| Entry::Target(target.clone()), |host| Entry::Host(target.clone(), host.clone()))
 }
 
+/// Whether `rules` have networks of their own in the place of `restriction`.
+fn replaces(rules: &Rules, restriction: &Restriction) -> bool {
+    match restriction {
+        Restriction::Sources(_) => !rules.sources.is_empty(),
+        Restriction::Portals(_) => !rules.portals.is_empty(),
+        _ => false,
+    }
+}
+
 struct Comparison<'a> {
     before: &'a Access<'a>,
     after: &'a Access<'a>,
@@ -162,6 +173,7 @@ impl<'a> Comparison<'a> {
             restriction,
             is_return,
             is_foreign: false,
+            is_waived: false,
         });
         // One key can replace another, and the rule of one target can replace that of another.
         let is_replaced = |it: &Ended| it.restriction == Restriction::Key || entry.host() != successor.host();
@@ -221,11 +233,9 @@ impl<'a> Comparison<'a> {
         );
         for end in &mut ends {
             // The administrator has already chosen the networks of the new entry.
-            end.is_foreign = self.before.rules(&successor).is_some_and(|own| match end.restriction {
-                Restriction::Sources(_) => !own.sources.is_empty(),
-                Restriction::Portals(_) => !own.portals.is_empty(),
-                _ => false,
-            });
+            end.is_foreign =
+                self.before.rules(&successor).is_some_and(|own| replaces(&own, &end.restriction));
+            end.is_waived = end.is_foreign;
         }
         ends
     }
@@ -251,21 +261,30 @@ impl<'a> Comparison<'a> {
     }
 
     /// Lists the restrictions under which a host has or had a disk in a target that is no predecessor of its new one.
-    fn of_other_target(&self, &Overlap { route, from, to, host, lu, is_gain }: &Overlap<'a>) -> Vec<Ended> {
+    fn of_other_target(&self, overlap: &Overlap<'a>) -> Vec<Ended> {
+        let &Overlap { route, from, to, host, lu, is_gain, is_presumed } = overlap;
         let returns = matches!(self.routes.route((to, host), lu), Some(own @ Route::Removed(..)) if !own.is_superseded());
         let is_compared = returns || self.routes.successions.contains(&(from, to));
         let Some(new) = self.after.mapping((to, host), lu).filter(|_| is_gain && !is_compared) else {
             return Vec::new();
         };
         let stays = self.after.reaches((from, host), lu);
-        let is_moved =
+        let moves_at_once =
             !stays && matches!(route, Route::Present(old) if self.before.reaches((from, host), old.lu));
         let logins = BTreeSet::from([None, host]).into_iter();
         let logins = logins.flat_map(|old| self.compare(&login_entry((from, old)), &login_entry((to, host))));
         // Limits do not extend to a second way to the disk.
         let ends =
             logins.chain(self.compare_mappings(route, new)).filter(|end| end.restriction.denies() || !stays);
-        ends.map(|end| Ended { is_foreign: !is_moved, ..end }).collect()
+        let own = self.after.login_rules(to, host).unwrap_or_default();
+        let judge = |end: Ended| {
+            let is_wanted = !stays && !is_presumed && !own.iter().any(|own| replaces(own, &end.restriction));
+            // The Dashboard sets a secret only after it has mapped the disks, so a random one must bridge that time.
+            let returns = moves_at_once || (is_wanted && end.restriction == Restriction::Key);
+            let is_waived = !(returns || (is_wanted && end.restriction.denies()));
+            Ended { is_foreign: !returns, is_waived, ..end }
+        };
+        ends.map(judge).collect()
     }
 }
 

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use lus_map::access::{Access, Ended, Remembered, ended, reinstate};
+use lus_map::access::{Access, Remembered, ended, reinstate};
 use lus_map::change::lu::AddLu;
 use lus_map::change::lun::{MapLun, UnmapLun};
 use lus_map::change::remap::{Audience, Remap};
@@ -118,7 +118,7 @@ impl Site {
         format!("iqn.2026-11.io.lus:{kind}{}", self.names).parse().unwrap()
     }
 
-    /// Follows the steps of a commit in `lus`. No request of this test may be refused.
+    /// Follows the steps of a commit in `lus`. Only the rules of another target may need a confirmation, which is given.
     fn commit(&mut self, by: By, request: impl Fn(&LusMap, &Origin) -> Result<Change, Refusal>) {
         let origin = origin(self.map.epoch().0);
         let Change::Make { increment, .. } = request(&self.map, &origin).unwrap() else { return };
@@ -133,7 +133,11 @@ impl Site {
                 next = self.map.apply(&increment).unwrap();
             }
             let left = ended(&before, &Access::new(&next, None), &self.remembered);
-            assert!(!left.iter().any(Ended::widens), "'{}' is refused: {left:#?}", increment.why);
+            assert!(
+                !left.iter().any(|end| end.widens() && !end.is_foreign),
+                "'{}' is refused: {left:#?}",
+                increment.why
+            );
         }
         let after = Access::new(&next, None);
         self.remembered.add_removals(&before, &after, origin.when);

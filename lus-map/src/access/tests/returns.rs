@@ -30,7 +30,7 @@ impl Client {
         let map = then(&self.map, |_, _| Ok(kept.change.clone()));
         assert_eq!(map.check(), Ok(()));
         let after = Access::new(&map, Some(&secrets));
-        if ended(&before, &after, &self.remembered).iter().any(|end| !end.is_covered && !end.is_foreign) {
+        if ended(&before, &after, &self.remembered).iter().any(|end| !end.is_covered && !end.is_waived) {
             return false;
         }
         self.remembered.add_removals(&before, &after, START);
@@ -131,29 +131,76 @@ fn host_that_uses_the_successor_is_refused_instead_of_being_restricted_there() {
     assert!(client.add_host(&other, 1) && client.attach(&other, Some(1), 0), "another host is not concerned");
 }
 
-#[test]
-fn rule_of_another_target_is_reported_and_counts_only_if_the_same_change_moves_the_disk() {
+/// Adds a target that already serves host 1, so that it succeeds no other, and that lists host 0.
+fn add_busy_target(client: &mut Client) -> Iqn {
     let other: Iqn = "nqn.other".parse().unwrap();
-    let start = with_host(HostEntry { rule: 1, own: [Some(false), None], ..HostEntry::default() }).map;
-    let start = then(&start, |map, origin| change::target::create(map, origin, &other, false));
-    let start = then(&start, |map, origin| change::host::add(map, origin, &other, &host_name(0)));
-    let remove = |map: &LusMap| {
-        then(map, |map, origin| change::host::remove(map, origin, &target(), &host_name(0), true))
-    };
-    let add = |map: &LusMap| {
-        then(map, |map, origin| {
-            change::lun::map(map, origin, &mapping(&other, Some(0), 0, true), &Logins::default())
-        })
-    };
-    let (without, mut remembered) = (remove(&start), Remembered::default());
-    remembered.add_removals(&Access::new(&start, None), &Access::new(&without, None), START);
-    let none = Remembered::default();
-    for (before, after, remembered, widens) in
-        [(&without, add(&without), &remembered, false), (&start, add(&without), &none, true)]
-    {
-        let ends = ended(&Access::new(before, None), &Access::new(&after, None), remembered);
-        assert_eq!(Vec::from_iter(ends.iter().map(Ended::widens)), [widens; 2], "{ends:?}");
+    assert!(client.send(|map, origin| change::target::create(map, origin, &other, false)));
+    assert!(client.add_host(&other, 1) && client.attach(&other, Some(1), 1) && client.add_host(&other, 0));
+    other
+}
+
+#[test]
+fn move_of_a_disk_to_another_target_needs_a_confirmation_unless_that_has_its_own_rule() {
+    // The host's address rule, whether it may write, and the address rule of the other target.
+    for (rule, writes, other_rule, passes) in [
+        (1, true, 0, false),
+        (0, false, 0, false),
+        (1, false, 2, false),
+        (2, true, 1, true),
+        (0, true, 0, true),
+    ] {
+        let mut client = with_host(HostEntry { rule, own: [Some(writes), None], ..HostEntry::default() });
+        let other = add_busy_target(&mut client);
+        assert!(client.send(|map, origin| change::allow::target(map, origin, &other, &networks(other_rule))));
+        client.remove_host(0);
+        assert_eq!(client.attach(&other, Some(0), 0), passes, "{rule} {writes} {other_rule}");
+        assert!(client.map.hosts(&other).all(|host| host.allow.is_empty()));
     }
+}
+
+#[test]
+fn idle_target_succeeds_a_removed_one_only_if_clock_skew_can_explain_its_age() {
+    for (age_seconds, succeeds) in [(60, true), (86_400, false)] {
+        let host = HostEntry { own: [Some(true), None], ..HostEntry::default() };
+        let mut client = Client::new(Site { rule: 1, hosts: [Some(host), None], ..Site::default() }.build());
+        let idle: Iqn = "nqn.idle".parse().unwrap();
+        assert!(client.send(|map, origin| change::target::create(map, origin, &idle, false)));
+        let without = then(&client.map, |map, origin| change::target::remove(map, origin, &target(), true));
+        let when = crate::Timestamp(START.0 + age_seconds * 1_000_000);
+        client.remembered.add_removals(&Access::new(&client.map, None), &Access::new(&without, None), when);
+        client.map = without;
+        assert!(client.add_host(&idle, 0));
+        assert_eq!(client.attach(&idle, Some(0), 0), succeeds);
+        assert_eq!(client.map.target(&idle).unwrap().allow, networks(usize::from(succeeds)));
+    }
+}
+
+#[test]
+fn second_way_to_a_disk_needs_no_confirmation() {
+    let mut client = with_host(HostEntry { rule: 1, own: [Some(false), None], ..HostEntry::default() });
+    let other = add_busy_target(&mut client);
+    assert!(client.attach(&other, Some(0), 0));
+}
+
+#[test]
+fn host_keeps_its_need_for_a_key_when_its_disk_moves_to_another_target() {
+    let mut client = with_host(HostEntry { own: [Some(true), None], ..HostEntry::default() });
+    client.secrets = client.secrets.set(&Subject::Host(target(), host_name(0)), chap(1)).unwrap();
+    let other = add_busy_target(&mut client);
+    client.remove_host(0);
+    assert!(client.attach(&other, Some(0), 0));
+    assert!(client.secrets.chap(&Subject::Host(other, host_name(0))).is_some());
+}
+
+#[test]
+fn new_host_is_not_asked_about_a_removed_target_whose_hosts_are_unknown() {
+    let mut client =
+        Client::new(Site { open: true, rule: 1, shared: [Some(true), None], ..Site::default() }.build());
+    let other = add_busy_target(&mut client);
+    assert!(client.attach(&other, None, 0));
+    client.remove_target();
+    assert!(client.add_host(&other, 2));
+    assert!(client.map.hosts(&other).all(|host| host.allow.is_empty()));
 }
 
 #[test]
