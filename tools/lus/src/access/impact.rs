@@ -167,12 +167,16 @@ pub(crate) fn asserts_revocation(command: &Command) -> bool {
 /// Refuses a command with `--require-ack` that cannot end the access that it names, before it changes anything.
 ///
 /// # Errors
-/// EPERM for the removal of a host from an open target.
+/// EPERM for the removal of a host from an open target that maps a disk for all hosts.
 pub(crate) async fn check_revocable(session: &Session, command: Option<&Command>) -> Result<()> {
     let Some(Command::Host(HostCommand::Rm { target, initiator, .. })) = command else { return Ok(()) };
-    if session.map_if_any().await?.is_some_and(|map| map.target(target).is_some_and(|target| target.open)) {
+    let Some(map) = session.map_if_any().await? else { return Ok(()) };
+    // The host's own mappings go with it, also in an open target.
+    if map.target(target).is_some_and(|target| target.open)
+        && map.luns(target).any(|mapping| mapping.host.is_none())
+    {
         let why = format!(
-            "target '{target}' is open, so it would still admit host '{initiator}'; set 'open: false' with lus apply first, \
+            "target '{target}' is open, so host '{initiator}' would keep the disks that are mapped for all hosts; set 'open: false' with lus apply first, \
              or omit --require-ack"
         );
         return Err(Failure::new(lusd_ceph::Errno::EPERM, why));

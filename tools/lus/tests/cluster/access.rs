@@ -31,8 +31,10 @@ fn unmap_for_a_group_fails_while_its_members_keep_the_disk() {
 #[test]
 fn removal_from_an_open_target_does_not_claim_to_lock_the_host_out() {
     let (f, host) = (Fixture::new(), format!("{TARGET} {HOST}"));
-    run(&f, &format!("target create {TARGET} --open; host add {host}"));
+    run(&f, &format!("target create {TARGET} --open; host add {host}; lu create null:a 4M"));
     let fence = format!("host rm {host} --if-exists --require-ack");
+    run(&f, &format!("lun map {TARGET} null:a --host {HOST}; {fence} --yes-i-really-mean-it"));
+    run(&f, &format!("host add {host}; lun map {TARGET} null:a"));
     assert!(f.lus(&fence).failure(1).contains("is open"));
     assert!(run(&f, &format!("host rm {host}")).contains("can still log in"));
     f.lus(&fence).failure(1);
