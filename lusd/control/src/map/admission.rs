@@ -36,13 +36,19 @@ impl Admission {
     /// Reads the secrets if `diff` admits anybody, and withholds those logins if that takes too long.
     pub(super) async fn prepare(&mut self, diff: &MapDiff) {
         let Some(secrets) = &self.secrets else { return };
-        let logins = new_logins(diff);
+        let mut logins = new_logins(diff);
         if logins.is_empty() {
             return;
         }
         let mut read = Box::pin(secrets.refresh());
         if tokio::time::timeout(REFRESH_WAIT, &mut read).await.is_ok() {
             return;
+        }
+        // The hosts of a target that was open until now may have sessions, which must keep their disks.
+        for (name, old, new) in &diff.targets.changed {
+            if old.open && !new.open && !self.withheld.contains_key(&(name.clone(), None)) {
+                logins.retain(|(target, _)| target != name);
+            }
         }
         warn!(epoch = diff.to.0, "the secrets are not read yet; new hosts cannot log in until then");
         logins.iter().for_each(|login| *self.withheld.entry(login.clone()).or_default() += 1);
@@ -140,5 +146,12 @@ mod tests {
         set_version("1");
         assert_eq!(admission.released().await, Some(()));
         assert_eq!(admitted(&admission), [true; 3]);
+
+        // The open target is closed, and lists a host that it has admitted all along.
+        let third = then(&second, |map, origin| change::host::add(map, origin, &open, &new));
+        let third = then(&third, |map, origin| change::target::set_open(map, origin, &open, false));
+        set_version("damaged");
+        admission.prepare(&second.diff(&third)).await;
+        assert!(admission.withheld.is_empty());
     }
 }
