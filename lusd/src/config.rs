@@ -200,7 +200,8 @@ pub struct Config {
     /// The monitors that the daemon has learned. All copies of the configuration share them.
     pub monitors: MonitorList,
     settings: Settings,
-    conf: Option<PathBuf>,
+    /// The path of ceph.conf, which every new RADOS client reads.
+    pub conf: Option<PathBuf>,
     keyring: Option<PathBuf>,
     mon_host: Option<String>,
     rest: Vec<String>,

@@ -7,11 +7,12 @@ use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use anyhow::Context;
 use lusd::app::{self, Inherited, RunOutcome};
 use lusd::config::{self, Config, ConfigError, Environment, cli};
 use lusd::crash::{self, Reporter};
 use lusd::log::{self, Log};
-use lusd::process::{self, Detached, HelperSocket, PidFile, RestartState};
+use lusd::process::{self, ConfCopy, Detached, HelperSocket, PidFile, RestartState};
 use lusd_control::map::register::EndReason;
 use lusd_malloc as _;
 use tracing::{error, info, warn};
@@ -53,19 +54,20 @@ fn version() -> String {
 fn prepare() -> Result<Start, ConfigError> {
     let environment = Environment::of_process();
     let args = std::env::args_os().skip(1).map(|arg| arg.to_string_lossy().into_owned());
-    let cli = config::arguments(args, &environment)?;
+    let mut cli = config::arguments(args, &environment)?;
     if cli.help {
         return Ok(Start::Print(cli::help()));
     }
     if cli.version {
         return Ok(Start::Print(version()));
     }
+    cli.conf = ConfCopy::inherited().or(cli.conf);
     let mut config = Config::local(cli, &environment)?;
     config.monitors = process::inherited_monitors();
     Ok(Start::Run(Box::new(config), environment))
 }
 
-fn start(config: Config, environment: &Environment) -> anyhow::Result<ExitCode> {
+fn start(mut config: Config, environment: &Environment) -> anyhow::Result<ExitCode> {
     let working_dir = std::env::current_dir().ok();
     let earlier = RestartState::of_process();
     let detached = match earlier {
@@ -78,8 +80,18 @@ fn start(config: Config, environment: &Environment) -> anyhow::Result<ExitCode> 
     let listeners = process::take_stored_listeners();
     let (user, group) = process::resolve_user(config.run.setuser.as_deref(), config.run.setgroup.as_deref())?;
     let helper = HelperSocket::open(user, group);
+    let conf = config.conf.as_deref().and_then(ConfCopy::read);
     process::become_user(user, group)?;
     let log = log::start(&config.run, config.run.retry_startup || earlier.is_some())?;
+    if let Some(conf) = conf
+        && let Some(copy) = conf.keep_if_unreadable().context("cannot keep a copy of ceph.conf")?
+    {
+        let (original, path) = (conf.original().display(), copy.display());
+        info!(
+            "the daemon's user cannot read {original}; its copy {path} applies until the daemon is started again"
+        );
+        config.conf = Some(copy);
+    }
     crash::install_handlers(log.clone(), Reporter::new(&config));
     let ended =
         run_daemon(config, environment, &log, detached, earlier, working_dir.as_deref(), (listeners, helper));
@@ -108,14 +120,14 @@ fn run_daemon(
         .enable_all()
         .build()?;
     let inherited = Inherited { listeners, helper: helper.connect() };
-    let monitors = config.monitors.clone();
+    let (monitors, conf) = (config.monitors.clone(), config.conf.clone());
     let ended = runtime.block_on(app::run(config, environment, log.clone(), detached, earlier, inherited));
     // Only a crash leaves the listeners with the service manager.
     process::discard_stored_listeners();
     if let Ok(RunOutcome::Restart(restart)) = &ended {
         warn!("restarting in place");
         log.flush_pending();
-        let error = process::reexec(*restart, working_dir, helper, &monitors);
+        let error = process::reexec(*restart, working_dir, helper, &monitors, conf.as_deref());
         error!(%error, "cannot re-execute the daemon");
         return Err(error.into());
     }

@@ -4,6 +4,7 @@
 //! To daemonize, the program spawns a second copy of itself in a new session, which avoids forking while threads are
 //! running. The parent waits until the child reports that it is ready, or exits with the child's exit code.
 
+mod conf_copy;
 mod portal_helper;
 mod systemd;
 
@@ -21,6 +22,7 @@ use lusd_ceph::MonitorList;
 use nix::unistd::{Gid, Group, Uid, User};
 use rustix::process::{Resource, Rlimit};
 
+pub use self::conf_copy::ConfCopy;
 pub use self::portal_helper::HelperSocket;
 pub use self::systemd::{
     discard_stored_listeners, has_service_manager, notify_service_manager, store_listeners,
@@ -148,6 +150,7 @@ pub fn reexec(
     working_dir: Option<&Path>,
     helper: HelperSocket,
     monitors: &MonitorList,
+    conf: Option<&Path>,
 ) -> std::io::Error {
     let program = match own_program() {
         Ok(program) => program,
@@ -161,6 +164,7 @@ pub fn reexec(
     command.args(args).env_remove(DETACHED_ENV);
     command.env_remove(MONITORS_ENV).envs(monitors.changed().map(|list| (MONITORS_ENV, list)));
     helper.pass_to(&mut command);
+    ConfCopy::pass_to(conf, &mut command);
     command.env(RESTARTED_ENV, format!("{} {} {}", std::process::id(), restart.count, restart.up_from.0));
     if let Some(working_dir) = working_dir.filter(|working_dir| working_dir.is_dir()) {
         command.current_dir(working_dir);
