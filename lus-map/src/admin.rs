@@ -3,6 +3,7 @@
 pub mod activity;
 pub mod backup;
 pub mod caps;
+pub mod failure_domains;
 pub mod host_test;
 pub mod ok_to_stop;
 pub mod request;

@@ -34,7 +34,7 @@ pub mod record;
 mod testing;
 mod value;
 
-pub use admin::{activity, backup, caps, host_test, ok_to_stop, request, upgrade};
+pub use admin::{activity, backup, caps, failure_domains, host_test, ok_to_stop, request, upgrade};
 pub use auth::dhchap::{DhchapKey, DhchapKeys};
 pub use auth::secrets::{self, Chap, Credentials, Secret, Secrets, SecretsChangeError, Subject};
 pub use auth::{peer, tls};

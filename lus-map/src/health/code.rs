@@ -153,6 +153,9 @@ codes! {
          map restore FILE";
     MapDisabled "LUS_MAP_DISABLED" Err, "the LUS map is not enabled: nothing is served", "the LUS map is not enabled: nothing is served",
         "the map was restored from another cluster, whose disks have the same WWNs", "make sure that no host sees the disks of both clusters, then: lus map enable";
+    MapPlacement "LUS_MAP_PLACEMENT" Warn, "the LUS pool is less available than 1 pool of disks", "the LUS pool is less available than {} pools of disks",
+        "the loss of one failure domain can stop the pool with the LUS map, and so every failover, while a pool of disks stays active", "give the LUS \
+         pool the CRUSH rule and the size of that pool, with the commands that lus health detail shows";
     MapRefused "LUS_MAP_REFUSED" Err, "1 daemon cannot use the map", "{} daemons cannot use the map",
         "a daemon's version is too old for the LUS map, or the daemon cannot read the map or the list of logged-in hosts", "upgrade the daemon, or see lus health \
          detail for the cause";

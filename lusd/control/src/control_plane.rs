@@ -53,7 +53,7 @@ use crate::map::requests::REQUESTS_MAX;
 use crate::map::resizes;
 use crate::map::router::MapRouter;
 use crate::map::view::LocalDaemon;
-use crate::map::{housekeeping, readiness, scans};
+use crate::map::{housekeeping, pool_placement, readiness, scans};
 use crate::owner::handover_waiters::HandoverWaiters;
 use crate::owner::missing_caps::MissingCaps;
 use crate::owner::open_failures::OpenFailures;
@@ -275,6 +275,13 @@ impl<F: FrontEnd> ControlPlane<F> {
             let (store, health_checks) = (&shared.store, shared.service.health_checks.clone());
             tasks.spawn(TaskKind::Monitor, scans::record(service.clone(), store.clone()));
             tasks.spawn(TaskKind::Monitor, housekeeping::run(store.clone(), follow.maps(), leads.clone()));
+            let placement = pool_placement::monitor(
+                identity.clone(),
+                control.clone(),
+                follow.maps(),
+                health_checks.clone(),
+            );
+            tasks.spawn(TaskKind::Monitor, placement);
             let monitor = readiness::monitor(identity.clone(), control.clone(), follow.maps(), health_checks);
             tasks.spawn(TaskKind::Monitor, monitor);
         }

@@ -8,6 +8,7 @@ pub(crate) mod housekeeping;
 pub mod leader;
 pub mod location;
 pub mod logins;
+pub(crate) mod pool_placement;
 pub(crate) mod readiness;
 pub mod reconcile;
 pub mod reconnect;

@@ -86,6 +86,7 @@ CAUSES = (
     Cause("LUS_MAP_REFUSED", "the record of hosts is corrupt", DISKS, "changed_while_down"),
     Cause("LUS_POOL_FULL", "little room", DISKS, "pool_full"),
     Cause("LUS_POOL_FULL", "no room", DISKS, "pool_full"),
+    Cause("LUS_MAP_PLACEMENT", "the images have a rule for zones", "qa/checks/real-nodes", "zones"),
     Cause("LUS_POOL_SILENT", "its placement groups are inactive", "qa/checks/one-pool-hangs", "main"),
     Cause("LUS_LU_NO_OWNER", "no daemon is up", DISKS, "changed_while_down"),
     Cause("LUS_LU_NOT_SERVED", "the owner hangs", DISKS, "owner_hangs"),

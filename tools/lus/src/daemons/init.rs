@@ -1,8 +1,10 @@
 //! `lus init`: creates the LUS pool and the LUS map.
 
 use lus_map::caps::{LUS_POOL, init_command};
+use lus_map::failure_domains::{CrushMap, Replication, describe};
 use lusd_ceph::{Cluster, Errno};
 use serde::Deserialize;
+use serde::de::DeserializeOwned;
 use serde_json::json;
 
 use crate::cli::error::{Failure, Result};
@@ -17,7 +19,8 @@ Examples:
     lusd -i a
 
 Creates the replicated pool .lus (or the pool given with --lus-pool), tags it with the application lus, and creates an empty LUS map in it. \
-The pool holds only a few megabytes, but must be as durable as your images. An existing pool or map is kept.";
+The pool holds only a few megabytes, but no disk fails over without it. It therefore gets the CRUSH rule and the size of the pools \
+that have the application rbd. An existing pool or map is kept.";
 
 /// The application tag of the LUS pool. `ceph health` warns about pools without one.
 const APPLICATION: &str = "lus";
@@ -37,8 +40,55 @@ struct PoolEntry {
     pool_name: String,
     #[serde(rename = "type")]
     kind: u32,
+    crush_rule: u32,
+    size: usize,
+    min_size: usize,
     #[serde(default)]
     application_metadata: serde_json::Map<String, serde_json::Value>,
+}
+
+impl PoolEntry {
+    fn replication(&self, crush: &CrushMap) -> Option<Replication> {
+        let crush_rule = crush.rule_name(self.crush_rule)?.to_owned();
+        Some(Replication { crush_rule, size: self.size, min_size: self.min_size })
+    }
+}
+
+/// The replicated pools with the application `rbd`, whose placement the LUS pool follows.
+struct ImagePools {
+    crush: CrushMap,
+    pools: Vec<(String, Replication)>,
+}
+
+impl ImagePools {
+    async fn read(cluster: &Cluster, lus_pool: &str) -> Result<Self> {
+        let crush: CrushMap = query(cluster, "osd crush dump").await?;
+        let pools = query::<OsdMap>(cluster, "osd dump").await?.pools.into_iter().filter(|pool| {
+            pool.kind == REPLICATED
+                && pool.application_metadata.contains_key("rbd")
+                && pool.pool_name != lus_pool
+        });
+        let pools =
+            pools.filter_map(|pool| Some((pool.pool_name.clone(), pool.replication(&crush)?))).collect();
+        Ok(Self { crush, pools })
+    }
+
+    /// Describes each pool that can outlast a LUS pool with the settings `own`.
+    fn weaknesses(&self, lus_pool: &str, own: &Replication) -> Vec<String> {
+        let different = self.pools.iter().filter(|(_, images)| images != own);
+        different
+            .filter_map(|(name, images)| {
+                Some(describe(&self.crush.weak_domain(own, images)?, (lus_pool, own), (name, images)))
+            })
+            .collect()
+    }
+
+    /// Returns the pool that the fewest others outlast, and of those the one with the most copies.
+    fn most_available(&self) -> Option<&(String, Replication)> {
+        self.pools
+            .iter()
+            .min_by_key(|(name, own)| (self.weaknesses(name, own).len(), std::cmp::Reverse(own.size)))
+    }
 }
 
 /// Creates the pool and the map if they do not exist.
@@ -50,7 +100,7 @@ pub(crate) async fn run(global: &Global) -> Result<Reply> {
     let cluster = connect(global).await?;
     let made = ensure_pool(&cluster, pool).await;
     cluster.shutdown().await;
-    let reply = made?;
+    let (reply, placement) = made?;
     // Reconnect, so that the client's OSD map includes the new pool.
     let session = Session::open(global).await?;
     let reply = match session.map_if_any().await {
@@ -63,11 +113,13 @@ pub(crate) async fn run(global: &Global) -> Result<Reply> {
         Err(failure) => Err(failure),
     };
     session.close().await;
-    reply
+    Ok(placement.into_iter().fold(reply?, Reply::note))
 }
 
-async fn ensure_pool(cluster: &Cluster, pool: &str) -> Result<Reply> {
-    let found = find(cluster, pool).await?;
+/// Returns the reply, and notes on the pool's placement.
+async fn ensure_pool(cluster: &Cluster, pool: &str) -> Result<(Reply, Vec<String>)> {
+    let mut placement = Vec::new();
+    let (mut found, images) = (find(cluster, pool).await?, ImagePools::read(cluster, pool).await?);
     let reply = match &found {
         Some(found) if found.kind != REPLICATED => {
             return Err(Failure::invalid(format!(
@@ -79,29 +131,48 @@ async fn ensure_pool(cluster: &Cluster, pool: &str) -> Result<Reply> {
         None => {
             // Since Ceph 18, creating a pool whose name starts with a dot silently does nothing without
             // `yes_i_really_mean_it`.
-            let create = json!({
+            let mut create = json!({
                 "prefix": "osd pool create", "pool": pool, "pool_type": "replicated", "pg_num": PLACEMENT_GROUPS,
                 "pgp_num": PLACEMENT_GROUPS, "yes_i_really_mean_it": true,
             });
+            let model = images.most_available();
+            if let Some((_, model)) = model {
+                (create["rule"], create["size"]) = (json!(model.crush_rule), json!(model.size));
+            }
             command(cluster, &create).await?;
-            if find(cluster, pool).await?.is_none() {
+            found = find(cluster, pool).await?;
+            if found.is_none() {
                 return Err(Failure::new(
                     Errno::EIO,
                     format!("the monitors reported success but did not create pool '{pool}'"),
                 ));
             }
+            placement.push(match model {
+                Some((name, model)) => {
+                    format!(
+                        "the pool has the CRUSH rule {} and the size {} of the pool {name}",
+                        model.crush_rule, model.size
+                    )
+                }
+                None => "the pool has Ceph's default CRUSH rule, because no pool has the application rbd yet"
+                    .to_owned(),
+            });
             Reply::done(format!("pool '{pool}' created"))
         }
     };
+    if let Some(own) = found.as_ref().and_then(|found| found.replication(&images.crush)) {
+        placement.extend(images.weaknesses(pool, &own));
+    }
     let applications = found.map(|found| found.application_metadata).unwrap_or_default();
     if applications.is_empty() {
         command(cluster, &json!({"prefix": "osd pool application enable", "pool": pool, "app": APPLICATION}))
             .await?;
     } else if !applications.contains_key(APPLICATION) {
         let others: Vec<&str> = applications.keys().map(String::as_str).collect();
-        return Ok(reply.note(format!("the pool keeps its existing application tags: {}", others.join(", "))));
+        let kept = format!("the pool keeps its existing application tags: {}", others.join(", "));
+        return Ok((reply.note(kept), placement));
     }
-    Ok(reply)
+    Ok((reply, placement))
 }
 
 /// Whether a pool is tagged with `application` or has no application tag.
@@ -114,10 +185,12 @@ pub(crate) async fn pool_allows(cluster: &Cluster, pool: &str, application: &str
 }
 
 async fn find(cluster: &Cluster, pool: &str) -> Result<Option<PoolEntry>> {
-    let reply = command(cluster, &json!({"prefix": "osd dump", "format": "json"})).await?;
-    let map: OsdMap = serde_json::from_slice(&reply)
-        .map_err(|error| Failure::new(Errno::EIO, format!("osd dump: {error}")))?;
-    Ok(map.pools.into_iter().find(|entry| entry.pool_name == pool))
+    Ok(query::<OsdMap>(cluster, "osd dump").await?.pools.into_iter().find(|entry| entry.pool_name == pool))
+}
+
+async fn query<T: DeserializeOwned>(cluster: &Cluster, prefix: &str) -> Result<T> {
+    let reply = command(cluster, &json!({"prefix": prefix, "format": "json"})).await?;
+    serde_json::from_slice(&reply).map_err(|error| Failure::new(Errno::EIO, format!("{prefix}: {error}")))
 }
 
 async fn command(cluster: &Cluster, command: &serde_json::Value) -> Result<Vec<u8>> {
