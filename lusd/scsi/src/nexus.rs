@@ -131,6 +131,11 @@ impl NexusLu {
             && self.take_only(&lu.attentions, UnitAttention::PowerOn).is_some()
     }
 
+    /// Clears ASYMMETRIC ACCESS STATE CHANGED, because the caller reports it for another reason.
+    pub fn clear_state_change(&self, lu: &crate::LogicalUnit) {
+        self.take_only(&lu.attentions, UnitAttention::AsymmetricAccessStateChanged);
+    }
+
     /// The access that the current reservations allow this nexus.
     #[inline]
     pub fn access(&self) -> Access {

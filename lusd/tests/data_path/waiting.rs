@@ -72,7 +72,6 @@ fn write_that_became_late_before_a_move_gets_a_unit_attention() {
         cluster.hand_over(0, 2);
         drop(barrier);
         assert_eq!(tags.map(|tag| host.answer(tag).code()), [STATE_CHANGED; 3]);
-        host.clear_attentions(0);
         assert!(host.run(&Command::read(0, 3)).good().data == [0; 1536]);
         host.run(&write(0)).good();
     });

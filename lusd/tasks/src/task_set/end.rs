@@ -101,10 +101,14 @@ impl Tasks {
                 (Status::Busy as u8, Some(CheckCondition::new(MOVED)))
             }
             // Even a host that retries no error repeats a command after a unit attention.
-            End::Refused(Refusal::Moved) => (
-                Status::CheckCondition as u8,
-                Some(CheckCondition::new(UnitAttention::AsymmetricAccessStateChanged.code())),
-            ),
+            End::Refused(Refusal::Moved) => {
+                // The move must not cost the command a second one of its retries.
+                if let Some(slot) = task.and_then(|task| self.luns.get_mapped(task.lun, &task.unit)) {
+                    slot.nexus.clear_state_change(&slot.unit.scsi);
+                }
+                let attention = UnitAttention::AsymmetricAccessStateChanged;
+                (Status::CheckCondition as u8, Some(CheckCondition::new(attention.code())))
+            }
             End::Refused(reason) => (reason.row().1 as u8, Some(CheckCondition::new(NOT_EXECUTED))),
             End::Cleared if reports_aborts => {
                 (Status::TaskAborted as u8, Some(CheckCondition::new(NOT_EXECUTED)))
