@@ -61,6 +61,7 @@ impl Task {
     pub(super) fn try_to_pass(&self, late: &Task) -> bool {
         let passes = self.block_op().is_some_and(|op| !op.modifies() || opcode::is_trim(&self.cdb))
             && late.block_op().is_some()
+            && self.unit.writes_wait_for_room()
             && self.unit.full_for().is_some();
         late.full_pool.is_passed.update(|is_passed| is_passed || passes);
         passes

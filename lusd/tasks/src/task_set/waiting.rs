@@ -60,7 +60,8 @@ impl Tasks {
                 Wait::Retry(time) => now >= time,
                 Wait::Slot | Wait::Order => is_scan || progress != self.table.progress,
                 Wait::Behind(older) => match self.table.get(older) {
-                    Some((_, State::Waiting(..))) => false,
+                    // Reads and trims pass a change once its pool is full.
+                    Some((_, State::Waiting(..))) => is_scan && task.unit.writes_wait_for_room(),
                     Some((_, State::Forwarded)) => is_scan,
                     _ => true,
                 },
