@@ -696,7 +696,9 @@ impl Running {
         let hang = self.plane.await_hang().await;
         // A restore is no failure of the daemon, and must not lengthen its next pause. Neither does a hang, because the
         // search for its cause needs the daemon back, and each round takes seconds by itself.
-        let earlier = earlier.filter(|_| hang.is_none() && !matches!(reason, EndReason::Replaced(_)));
+        let earlier = earlier.filter(|_| {
+            (hang.is_none() || !self.config.suspends_disks) && !matches!(reason, EndReason::Replaced(_))
+        });
         if let Some(hang) = hang {
             evidence::report_hang(hang).await;
         }

@@ -119,6 +119,7 @@ fn run_daemon(
         .thread_name("lus-control")
         .enable_all()
         .build()?;
+    process::guard_runtime(&runtime)?;
     let inherited = Inherited { listeners, helper: helper.connect() };
     let (monitors, conf) = (config.monitors.clone(), config.conf.clone());
     let ended = runtime.block_on(app::run(config, environment, log.clone(), detached, earlier, inherited));

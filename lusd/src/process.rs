@@ -6,6 +6,7 @@
 
 mod conf_copy;
 mod portal_helper;
+mod runtime_guard;
 mod systemd;
 
 use std::ffi::OsString;
@@ -24,6 +25,7 @@ use rustix::process::{Resource, Rlimit};
 
 pub use self::conf_copy::ConfCopy;
 pub use self::portal_helper::HelperSocket;
+pub use self::runtime_guard::guard_runtime;
 pub use self::systemd::{
     discard_stored_listeners, has_service_manager, notify_service_manager, store_listeners,
     take_stored_listeners,

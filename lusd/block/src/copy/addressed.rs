@@ -25,9 +25,10 @@ const DRAIN_DELAY_MAX: Duration = Duration::from_millis(100);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl CopyJob<'_> {
-    /// Returns true while the addressed LU is quiesced. During a handover, its next owner may already serve it.
+    /// Returns true while the addressed LU is quiesced, or this daemon could not learn of a fence. In both cases the LU may
+    /// already have another owner.
     pub(super) fn is_addressed_lu_held(&self) -> bool {
-        self.unit.gate.is_serving() && !self.unit.gate.is_open()
+        self.unit.gate.is_serving() && (!self.unit.gate.is_open() || self.stall_detector.lacks_rados())
     }
 
     /// Runs a `write` at another daemon as an operation of the addressed LU.
@@ -44,7 +45,10 @@ impl CopyJob<'_> {
             match timeout(DRAIN_DELAY_MAX, &mut write).await {
                 Ok(Err(Failure::Aborted)) if is_cancelled => break Ok(StepOutcome::Retry),
                 Ok(result) => break result,
-                Err(_) if gate.is_open() && !gate.is_revoked(permit.epoch()) => {}
+                Err(_)
+                    if gate.is_open()
+                        && !self.stall_detector.lacks_rados()
+                        && !gate.is_revoked(permit.epoch()) => {}
                 Err(_) => is_cancelled |= self.abort.cancel_remote_step().is_some(),
             }
         };

@@ -102,6 +102,19 @@ fn copy_between_lus_with_different_owners_succeeds_whichever_daemon_and_lun_rece
     drop((owner, cluster));
 }
 
+/// The daemon may have been fenced, and the next owner's barriers would not reach the copy.
+#[test]
+fn copy_writes_to_no_other_disk_while_its_daemon_hears_nothing_from_ceph() {
+    let mut fixture = Fixture::new(&limits());
+    let block = fixture.cluster.gateways[1].service.block.clone();
+    block.stall_detector.set_lacks_rados(true);
+    let tag = fixture.host.submit(&fixture.copy());
+    stale::idle_with_pings(&mut fixture.host, Duration::from_secs(1));
+    assert!(fixture.other.run(&Command::read(0, 8)).good().data == [0; 4096]);
+    block.stall_detector.set_lacks_rados(false);
+    fixture.host.answer(tag).good();
+}
+
 #[test]
 fn copying_holes_deallocates_the_remote_destination() {
     let mut fixture = Fixture::new(&limits());
