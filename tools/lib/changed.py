@@ -78,7 +78,7 @@ RULES: tuple[tuple[tuple[str, ...], tuple[str, ...]], ...] = (
     (("tools/lib/abi.py", "tools/lib/ceph-16.2-symbols.txt", "tools/needrestart/*", "tools/lib/third_party.py", "tools/lib/cross.py"), PACKAGES),
     (("tools/helm/*",), ("qa kubernetes",)),
     (("tools/ansible/*", "qa/lib/systems/ansible_nodes.py"), ("qa ansible",)),
-    (("tools/mgr/*", "tools/monitoring/*"), (*MONITORING, "qa packages")),
+    (("tools/mgr/*", "tools/monitoring/*", "tools/helm/lus/files/lus-*"), (*MONITORING, "qa packages")),
     (("tools/lib/demo.py", "tools/lib/prebuilt.py"), ("qa vstart-demo",)),
     (("tools/lus/src/api*",), ("qa api",)),
     (("tools/lus/src/config/import*",), (*ADMIN, "qa import-*", "fuzz")),
@@ -155,7 +155,7 @@ WRITTEN_FOR: tuple[tuple[tuple[str, ...], tuple[str, ...]], ...] = (
     (("tools/lus/src/access/host/test*", "*/host_test*", "lusd/block/src/stats/scratch.rs"), ("qa host-test", "qa host-test-linux")),
     (("lusd/*/src/*silence.rs", "*/scratch_disk.rs", "lusd/tasks/src/task_set/end.rs"), ("qa host-test", "qa host-test-linux")),
     (("lusd/rbd/src/*", "lusd/ceph/src/pool_space.rs", "lusd/ceph/src/full_probe.rs", "lusd/ceph/src/journal.rs"), ("qa full-pool",)),
-    (("tools/lus/spec/src/*", "tools/monitoring/*", "lus-map/src/health/code.rs", "lusd/src/config/options.rs"), ("qa interfaces",)),
+    (("tools/lus/spec/src/*", "tools/helm/lus/files/lus-alerts.yml", "lus-map/src/health/code.rs", "lusd/src/config/options.rs"), ("qa interfaces",)),
     (("lusd/ceph/src/pending.rs", "tools/lus/src/cli/timeout.rs"), ("qa ceph-timeout",)),
 )
 

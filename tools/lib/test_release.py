@@ -23,6 +23,13 @@ SITE = SCRIPT + 'mkdir -p target/site\necho page >target/site/index.html\necho "
 PACKAGE = SCRIPT + '[ "$1 $2 $4" = "--portable --output --arch" ]\nmkdir "$3"\ntouch "$3/lus-1.2.0-$5.tar.gz" "$3/lus-host_all.deb"\n'
 
 
+class ChartTest(unittest.TestCase):
+    def test_chart_has_no_links_that_a_copy_would_lose(self):
+        files = list((pathlib.Path(__file__).resolve().parents[2] / release.CHART).rglob("*"))
+        self.assertIn("lus-alerts.yml", [file.name for file in files])
+        self.assertEqual([file for file in files if file.is_symlink()], [])
+
+
 class ReleaseTest(unittest.TestCase):
     def setUp(self):
         self.printed = self.enterContext(contextlib.redirect_stderr(io.StringIO()))

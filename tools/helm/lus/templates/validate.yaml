@@ -21,7 +21,7 @@
 {{- /* Without a connection, as in `helm template`, every lookup is empty. */}}
 {{- if lookup "v1" "Namespace" "" "kube-system" }}
   {{- if not (lookup "v1" "Secret" .Release.Namespace "rook-ceph-config") }}
-    {{- fail (printf "the namespace %s has no Secret rook-ceph-config; use the namespace of a running CephCluster" .Release.Namespace) }}
+    {{- fail (printf "the namespace %s has no Secret rook-ceph-config; use the namespace of a running CephCluster that is not external" .Release.Namespace) }}
   {{- end }}
   {{- range .Values.nodes }}
     {{- if not (lookup "v1" "Node" "" .) }}
