@@ -50,7 +50,8 @@ fn child_process_reexecs_while_spawning_threads() {
             RestartState { count: count + 1, up_from: Epoch(1) },
             None,
             HelperSocket::open(None, None),
-            &Default::default()
+            &Default::default(),
+            None
         )
     );
 }

@@ -119,7 +119,8 @@ _ROWS: list[tuple[Callable[[Keys], Keys], list[Keys], list[Keys]]] = [
         [
             {"serial": "s" * 21},
             {"luns": {"disk": IMAGE["name"], "lun": 0}},
-            *_each("hosts", HOST, [{"name": HOST}], {"name": NVME_HOST, "tls": False, "tls_key_file": "a"}, {"name": NVME_HOST, "tls_key_file": "NVMeTLSkey-1:01:a:"}),
+            *_each("hosts", HOST, [{"name": HOST}], {"name": NVME_HOST, "tls": False, "tls_key_file": "a"}),
+            {"hosts": [{"name": NVME_HOST, "tls_key_file": "NVMeTLSkey-1:01:a:"}]},
         ],
     ),
 ]

@@ -109,7 +109,7 @@ fn copy_writes_to_no_other_disk_while_its_daemon_hears_nothing_from_ceph() {
     let block = fixture.cluster.gateways[1].service.block.clone();
     block.stall_detector.set_lacks_rados(true);
     let tag = fixture.host.submit(&fixture.copy());
-    stale::idle_with_pings(&mut fixture.host, Duration::from_secs(1));
+    crate::stale::idle_with_pings(&mut fixture.host, Duration::from_secs(1));
     assert!(fixture.other.run(&Command::read(0, 8)).good().data == [0; 4096]);
     block.stall_detector.set_lacks_rados(false);
     fixture.host.answer(tag).good();
