@@ -46,7 +46,7 @@ mod zeroes;
 
 pub(crate) use former::{default_wwn_of, wwn_of};
 pub(crate) use identity::Identity;
-pub(crate) use names::{current_name, update_names};
+pub(crate) use names::{current_name, follow_rename, update_names};
 pub(crate) use release::found_in;
 pub(crate) use rm::remove_unmapped;
 pub(crate) use shape::Shape;
@@ -163,7 +163,8 @@ const MIGRATE_EXAMPLES: &str = "Examples:\
 const RENAME_EXAMPLES: &str = "Examples:\
  \n    lus lu rename rbd/web1 rbd/shop1\
  \n\nHosts are not affected, because they identify the disk by its WWN and serial number. Commands other than \
- `lus lu rm` and `lus lu trash` still accept the old name, until another disk or image has had it.";
+ `lus lu rm` and `lus lu trash` still accept the old name. It ends for good when another disk gets it, or when a command finds another image \
+under it.";
 
 const TRASH_EXAMPLES: &str = "Examples:\
  \n    lus lu trash rbd/web1\

@@ -1,5 +1,7 @@
 //! API endpoints that create, resize and remove LUs.
 
+use std::time::Duration;
+
 use lus_map::{LuId, LuName, Wwn};
 use lusd_ceph::Errno;
 use uuid::Uuid;
@@ -14,7 +16,7 @@ use crate::cli::size::Size;
 use crate::cluster::image;
 use crate::cluster::session::Session;
 use crate::lu::default_wwn_of;
-use crate::lu::{Identity, LuCommand, Shape, remove_unmapped};
+use crate::lu::{Identity, LuCommand, Shape, follow_rename, remove_unmapped};
 
 /// Handles `api/disk/{pool}/{image}`.
 pub(super) async fn disk(
@@ -67,6 +69,7 @@ async fn create(session: &Session, lu: LuName, size: Option<Size>, fields: &Fiel
         Some(text) => identity(text)?,
         None => Identity::default(),
     };
+    follow_rename(session, &lu, Duration::MAX).await?;
     let size = size.filter(|_| fields.flag("create_image").is_ok_and(|flag| flag != Some(false)));
     fields.flag("create_image")?;
     let command = match size {
@@ -127,7 +130,11 @@ fn identity(text: &str) -> Result<Identity> {
 /// Removes an LU and keeps or deletes its image according to `preserve_image`. ceph-iscsi deletes the image if the
 /// field is missing; LUS rejects the request instead.
 async fn remove(session: &Session, lu: LuName, fields: &Fields) -> Result<ApiResponse> {
-    match fields.flag("preserve_image")? {
+    let preserves = fields.flag("preserve_image")?;
+    if preserves == Some(false) {
+        follow_rename(session, &lu, Duration::MAX).await?;
+    }
+    match preserves {
         Some(true) => {
             let command = LuCommand::Rm { lu, keep_image: true, really: Really { yes: false } };
             Ok(command.run(session).await?.into())

@@ -61,3 +61,26 @@ fn former_name_ends_for_good_when_another_disk_takes_it() {
     f.lus(&format!("lu snap purge {old}")).failure(2);
     remove(&f, &new);
 }
+
+/// No daemon runs, so only the command can notice the rename.
+#[test]
+fn name_that_rbd_has_given_to_another_image_never_means_the_renamed_disk() {
+    let f = Fixture::new();
+    f.lus(&format!("target create {TARGET}")).message();
+    for command in [
+        format!("lun map {TARGET} DISK"),
+        format!("lun unmap {TARGET} DISK --if-exists"),
+        format!("lu snap purge DISK {REALLY}"),
+        format!("lu rm DISK {REALLY}"),
+    ] {
+        let [old, new] = ["old", "new"].map(|kind| format!("{IMAGES}/{}", unique(kind)));
+        f.lus(&format!("lu create {old} 8M")).message();
+        f.lus(&format!("lu snap create {old} monday")).message();
+        rbd(&format!("rename {old} {new}"));
+        rbd(&format!("create {old} --size 8M"));
+        let refused = f.lus(&command.replace("DISK", &old));
+        assert!(refused.failure(2).contains(&new), "{command}: {refused:?}");
+        rbd(&format!("rm --no-progress {old}"));
+        remove(&f, &new);
+    }
+}
