@@ -23,6 +23,8 @@ pub struct TargetView {
     pub open: bool,
     /// Names of the initiators that are allowed to log in.
     pub hosts: BTreeSet<String>,
+    /// The initiators whose secrets this daemon may not have read yet. The empty name covers those that are not in `hosts`.
+    pub withheld: BTreeSet<String>,
     /// LUNs mapped to every host of the target.
     pub luns: LunTable,
     /// Additional LUNs per host. They override entries in `luns` with the same number.
@@ -107,6 +109,11 @@ impl TargetView {
     /// True when `initiator` may log in. The REST API's placeholder only reserves LUNs, and never may.
     pub fn admits(&self, initiator: &str) -> bool {
         (self.open || self.hosts.contains(initiator)) && initiator != lus_map::PLACEHOLDER_IQN
+    }
+
+    /// True while `initiator` must repeat its login later. The sessions that it has are not affected.
+    pub fn withholds(&self, initiator: &str) -> bool {
+        self.withheld.contains(if self.hosts.contains(initiator) { initiator } else { "" })
     }
 
     /// Whether `initiator` may use the portal at this address.

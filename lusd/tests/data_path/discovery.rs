@@ -49,6 +49,18 @@ fn repeatedly_refused_login_is_reported_with_its_cause_and_a_suggested_lus_comma
     assert_eq!(reported(), [no_target]);
 }
 
+/// An initiator repeats a login after a target error, but may give up after an authorization failure.
+#[test]
+fn host_whose_secret_is_not_read_yet_is_asked_to_log_in_later_also_at_an_open_target() {
+    let gateway = Gateway::start(limits(), 1);
+    let withheld = [HOST.to_owned()].into();
+    gateway.publish(
+        [(TARGET.to_owned(), TargetView { open: true, withheld, ..target_for_hosts(&[HOST]) })].into(),
+    );
+    assert_eq!(gateway.connect().login(HOST, TARGET, ""), Err((3, 1)));
+    gateway.connect().login(OTHER_HOST, TARGET, "").unwrap();
+}
+
 #[test]
 fn too_many_connections_waiting_to_log_in_raise_a_health_check() {
     let (gateway, _) = Gateway::with_ram(limits().with(|limits| limits.iscsi.logins = 2), 1);

@@ -12,8 +12,8 @@ use lusd_tasks::view::View;
 use tokio::task::JoinSet;
 use tracing::warn;
 
-/// How long a map waits for the secrets. After that it is applied without its new hosts, because it may also revoke
-/// access or move LUs.
+/// How long a map waits for the secrets. After that it is applied, because it may also revoke access or move LUs,
+/// but its new hosts cannot log in yet.
 const REFRESH_WAIT: Duration = Duration::from_millis(500);
 
 /// A target and one of its hosts. `None` stands for the unlisted hosts of an open target.
@@ -36,19 +36,13 @@ impl Admission {
     /// Reads the secrets if `diff` admits anybody, and withholds those logins if that takes too long.
     pub(super) async fn prepare(&mut self, diff: &MapDiff) {
         let Some(secrets) = &self.secrets else { return };
-        let mut logins = new_logins(diff);
+        let logins = new_logins(diff);
         if logins.is_empty() {
             return;
         }
         let mut read = Box::pin(secrets.refresh());
         if tokio::time::timeout(REFRESH_WAIT, &mut read).await.is_ok() {
             return;
-        }
-        // The hosts of a target that was open until now may have sessions, which must keep their disks.
-        for (name, old, new) in &diff.targets.changed {
-            if old.open && !new.open && !self.withheld.contains_key(&(name.clone(), None)) {
-                logins.retain(|(target, _)| target != name);
-            }
         }
         warn!(epoch = diff.to.0, "the secrets are not read yet; new hosts cannot log in until then");
         logins.iter().for_each(|login| *self.withheld.entry(login.clone()).or_default() += 1);
@@ -67,14 +61,11 @@ impl Admission {
         Some(())
     }
 
-    /// Returns `view` without the withheld logins.
+    /// Returns `view` with the withheld logins marked.
     pub(super) fn restrict(&self, mut view: View) -> View {
         for (target, host) in self.withheld.keys() {
             let Some(target) = view.targets.get_mut(target.as_str()) else { continue };
-            match host {
-                Some(host) => _ = target.hosts.remove(host.as_str()),
-                None => target.open = false,
-            }
+            target.withheld.insert(host.as_ref().map(Iqn::to_string).unwrap_or_default());
         }
         view
     }
@@ -127,7 +118,7 @@ mod tests {
             ];
             let view = admission.restrict(View { targets: targets.into(), ..View::default() });
             [(&closed, &old), (&closed, &new), (&open, &new)]
-                .map(|(target, host)| view.targets[target.as_str()].admits(host.as_str()))
+                .map(|(target, host)| !view.targets[target.as_str()].withholds(host.as_str()))
         };
         let memory = Arc::new(Memory::default());
         let watch =
@@ -147,11 +138,10 @@ mod tests {
         assert_eq!(admission.released().await, Some(()));
         assert_eq!(admitted(&admission), [true; 3]);
 
-        // The open target is closed, and lists a host that it has admitted all along.
+        // A host that an open target lists may have a secret too.
         let third = then(&second, |map, origin| change::host::add(map, origin, &open, &new));
-        let third = then(&third, |map, origin| change::target::set_open(map, origin, &open, false));
         set_version("damaged");
         admission.prepare(&second.diff(&third)).await;
-        assert!(admission.withheld.is_empty());
+        assert_eq!(admitted(&admission), [true, true, false]);
     }
 }

@@ -148,7 +148,11 @@ impl Connection {
             via: self.via.as_ref().map(|via| via.group_tag),
             floating: port.is_floating.then_some(port.tag),
         };
-        let decision = if self.service.block().is_isolated() {
+        // A forwarder has authenticated its host.
+        let is_withheld = self.via.is_none()
+            && (nexus.target.as_ref().and_then(|name| view.targets.get(name)))
+                .is_some_and(|target| target.withholds(&nexus.initiator));
+        let decision = if self.service.block().is_isolated() || is_withheld {
             Err(LoginStatus::ServiceUnavailable)
         } else if nexus.target.as_deref().is_some_and(is_subsystem) != is_nvme {
             Err(LoginStatus::NotFound)

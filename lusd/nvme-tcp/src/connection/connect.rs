@@ -68,6 +68,9 @@ impl Connection {
         self.check_tls_identity(path)?;
         if !path.is_discovery() {
             let (target, _) = path.authorize(&view)?;
+            if queue_id == 0 && target.withholds(&path.host) {
+                return Err(Refusal::Unavailable);
+            }
             service.grace_periods.try_end(path, target, clock::now())?;
         }
         let authentication = QueueAuthentication::begin(
