@@ -33,6 +33,9 @@ impl CopyJob<'_> {
 
     /// Runs a `write` at another daemon as an operation of the addressed LU.
     pub(super) async fn write_remotely(&self, mut write: StepFuture<'_>) -> Result<StepOutcome, Failure> {
+        if self.stall_detector.lacks_rados() {
+            return Ok(StepOutcome::Retry);
+        }
         let gate = &self.unit.gate;
         let mut permit = match gate.enter(self.shard) {
             Ok(permit) => permit,
