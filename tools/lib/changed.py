@@ -106,7 +106,8 @@ RULES: tuple[tuple[tuple[str, ...], tuple[str, ...]], ...] = (
 
 # Code, and the steps that were written for it. Every matching row adds its steps to those of RULES, so that a broad rule cannot hide them.
 WRITTEN_FOR: tuple[tuple[tuple[str, ...], tuple[str, ...]], ...] = (
-    (("lus-map/src/admin/failure_domains.rs", "lusd/control/src/map/pool_placement.rs", "tools/lus/src/daemons/init.rs", "lusd/src/process*"), ("qa real-nodes",)),
+    (("lus-map/src/admin/failure_domains.rs", "lusd/control/src/map/pool_placement.rs", "tools/lus/src/daemons/init.rs"), ("qa real-nodes",)),
+    (("lusd/src/process*",), ("qa real-nodes",)),
     (("lus-map/src/*/location.rs", "lus-map/src/*/placement.rs", "tools/lus/src/daemons/location.rs", "doc/stretch.md"), ("qa stretch",)),
     (("lusd/control/src/map/location.rs", "lusd/control/src/map/reconnect*", "lusd/control/src/watchdog.rs", "qa/lib/cut_off/hosts.py"), ("qa stretch",)),
     (("lusd/block/src/*", "lusd/tasks/src/*", "lusd/sam/src/*", "lusd/tcp/src/*", "lusd/iscsi*/src/*", "lusd/nvme*/src/*"), STALE_WRITES),

@@ -143,7 +143,8 @@ codes! {
         "no daemon is the leader, or the leader cannot renew its lease or write the LUS map, so logical units cannot fail over", "wait a few seconds; if this persists, \
          see lus health detail or the daemons' logs";
     FlagSet "LUS_FLAG_SET" Warn, "1 flag is set", "{} flags are set",
-        "the noout, nomove or nofailover flag was set with lus set", "run lus unset FLAG when the flag is no longer needed";
+        "the noout, nomove or nofailover flag was set with lus set, or an upgrade has begun", "run lus unset FLAG when the flag is no longer \
+         needed, or lus upgrade finish";
     FenceMissing "LUS_FENCE_MISSING" Err, "1 fence was missing", "{} fences were missing",
         "RADOS clients that must be fenced are not on the OSD blocklist: their entries were removed, or a daemon \
          cannot add them; LUS keeps retrying", "do not remove blocklist entries made by LUS; if a daemon lacks a capability, \

@@ -196,8 +196,7 @@ fn session_that_never_sends_its_write_data_does_not_block_io_of_other_sessions()
     let mut idle = gateway.session();
     idle.answers_r2t = false;
     idle.submit(&Command::write(0, &pattern(0, 128 * KIB)));
-    idle.ping();
-    assert_eq!(gateway.service.tasks.memory.used(), 128 * KIB);
+    until("the write has its buffer", || gateway.service.tasks.memory.used() == 128 * KIB);
     let mut host = gateway.session();
     write_and_verify(&mut host, 1024, 40, 32 * KIB, 8);
     drop(idle);

@@ -38,7 +38,7 @@ Check the status and configuration:
     lus lu ls
     lus lun ls iqn.2026-11.com.example:store
 
-The spellings of rbd work too: LU@SNAPSHOT, --size, --pool, --image and --snap for the arguments of `lus lu`, and the \
+The spellings of rbd work too: LU@SNAPSHOT, --size, --pool, --image and --snap for the disk that a command of `lus lu` takes, and the \
 verbs list, remove, mv and revert.
 
 Data goes to stdout (use -f json in scripts) and messages go to stderr. A failed command prints \

@@ -43,6 +43,6 @@ impl FailIfExists {
             return Ok(reply);
         }
         self.refuse(reply.joined_notes())?;
-        Ok(reply.hint("warning: its data is older than this command; a script that needs a new one passes --fail-if-exists"))
+        Ok(reply.note("warning: its data is older than this command; a script that needs a new one passes --fail-if-exists"))
     }
 }
