@@ -9,6 +9,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -73,12 +74,27 @@ pub(crate) async fn record_removal(pool: &Pool, image_id: &str, id: u64) -> Resu
     Ok(())
 }
 
-/// The IDs of the removed snapshots that the OSDs of an image's data pool have yet to trim.
-async fn trim_queue(pool: &Pool, image_id: &str) -> Result<Vec<Range<u64>>> {
+/// The monitors' latest list of pools, and when it was requested. All images share it, because the list is costly for
+/// the monitors, and schedules remove snapshots of many images at once.
+static POOL_LIST: Mutex<Option<(Instant, Arc<str>)>> = Mutex::new(None);
+
+/// The IDs of the removed snapshots that the OSDs of an image's data pool had yet to trim, at some time after `since`.
+async fn trim_queue(pool: &Pool, image_id: &str, since: Instant) -> Result<Vec<Range<u64>>> {
     let pool_id = pool.image_header(image_id, &[]).await?.data_pool_id.unwrap_or(pool.id());
-    // As JSON, only `osd dump` has the queue, and its size grows with the number of OSDs.
-    let (text, _) = pool.cluster().mon_command(r#"{"prefix": "osd pool ls", "detail": "detail"}"#).await?;
-    parse_trim_queue(&String::from_utf8_lossy(&text), pool_id)
+    let shared = || POOL_LIST.lock().unwrap_or_else(PoisonError::into_inner);
+    let recent = shared().clone().filter(|(requested, _)| *requested > since);
+    let text = if let Some((_, text)) = recent {
+        text
+    } else {
+        let requested = Instant::now();
+        // As JSON, only `osd dump` has the queue, and its size grows with the number of OSDs.
+        let (text, _) =
+            pool.cluster().mon_command(r#"{"prefix": "osd pool ls", "detail": "detail"}"#).await?;
+        let text = Arc::<str>::from(String::from_utf8_lossy(&text));
+        *shared() = Some((requested, text.clone()));
+        text
+    };
+    parse_trim_queue(&text, pool_id)
         .ok_or_else(|| Error::Malformed { object: "osd pool ls".to_owned(), what: "removed_snaps_queue" })
 }
 
@@ -155,9 +171,11 @@ impl<'a> Removals<'a> {
     /// `queue` is the pool's trim queue, if it could be read. `was_watched` is false in an owner's first round.
     fn decide(&self, queue: Option<&[Range<u64>]>, was_watched: bool) -> Decision {
         let (untrimmed, trimmed) = split_by_queue(self.records.keys().copied(), queue);
-        let has_copied = |ids: &[u64]| ids.iter().any(|id| self.is_copied(*id));
-        // Without an owner, nobody has seen whether the trim or the copy came first.
-        let needs_resync = has_copied(&untrimmed) || (!was_watched && has_copied(&trimmed));
+        // Without an owner, nobody has seen whether the trim or a new copy came first. The peers' status proves nothing
+        // then, because it looks like a full copy after each switchover.
+        let is_new = |id: &u64| self.has_new_copy(*id) && self.is_copied(*id);
+        let needs_resync =
+            untrimmed.iter().any(|id| self.is_copied(*id)) || (!was_watched && trimmed.iter().any(is_new));
         Decision {
             resync_up_to: needs_resync.then_some(self.end),
             outdated: untrimmed.into_iter().filter(|id| self.has_new_copy(*id)).collect(),
@@ -200,6 +218,8 @@ async fn watch_until_trimmed(
 ) -> Result<()> {
     let (header, mut next_query) = (image.header_object(), Instant::now() + TRIM_POLL);
     let mut was_watched = false;
+    // The removals that were seen, and the time before which an answer of the monitors is of no use.
+    let (mut seen, mut since) = (BTreeSet::new(), Instant::now());
     loop {
         let records = pool.snapshot(&header, RECORD_PREFIX).await?.omap;
         if records.is_empty() {
@@ -213,9 +233,16 @@ async fn watch_until_trimmed(
         if end_of_full_copy(&entries).is_some() {
             removals.is_copying = image.is_in_full_copy().await?;
         }
+        // An earlier answer would show a new removal as trimmed, or a removal that a copy has waited for as untrimmed.
+        let ids = BTreeSet::from_iter(removals.records.keys().copied());
+        if !ids.is_subset(&seen) || removals.are_being_copied() {
+            since = Instant::now();
+        }
+        seen = ids;
         let mut pause = PEER_POLL;
         if removals.are_being_copied() || Instant::now() >= next_query {
-            let queue = trim_queue(pool, image.id()).await;
+            let queue = trim_queue(pool, image.id(), since).await;
+            since = Instant::now();
             if let Err(error) = &queue {
                 tracing::warn!("cannot tell whether removed snapshots are trimmed: {error}");
             }
@@ -293,7 +320,7 @@ mod tests {
             (KNOWN_COPY, true, UNTRIMMED, true, resync()),
             (KNOWN_COPY, true, None, true, resync()),
             (KNOWN_COPY, true, TRIMMED, true, forget()),
-            (KNOWN_COPY, true, TRIMMED, false, Decision { trimmed: vec![5], ..resync() }),
+            (KNOWN_COPY, true, TRIMMED, false, forget()),
             ("", false, UNTRIMMED, true, Decision { outdated: vec![5], ..resync() }),
             ("", false, TRIMMED, true, forget()),
             ("", false, TRIMMED, false, Decision { trimmed: vec![5], ..resync() }),
