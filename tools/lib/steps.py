@@ -121,6 +121,8 @@ def run_all(steps, logs, record=None, allowed_skips=(), repeat=False):
         return logs / f"{name.replace(' ', '-')}.log"
 
     numbers = {step.name: number for number, step in enumerate(steps, 1)}
+    if len(numbers) < len(steps):
+        raise ValueError("two steps have the same name, so one result would hide the other")
     environment = {SEED_VARIABLE: str(record.seed)} if record else {}
     outcomes = dict(earlier)
 

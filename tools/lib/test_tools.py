@@ -71,6 +71,7 @@ class Steps(unittest.TestCase):
     def setUp(self):
         self.logs = tempfile.TemporaryDirectory()
         self.addCleanup(self.logs.cleanup)
+        self.numbers = iter(range(1000))
 
     def run_all(self, *plan):
         with contextlib.redirect_stdout(io.StringIO()) as printed:
@@ -79,8 +80,12 @@ class Steps(unittest.TestCase):
 
     def shell(self, script, judge=steps.by_status, limit=120):
         return Step(
-            "step", lambda context: steps.run_command(context, ["sh", "-c", script], dict(os.environ), limit, judge)
+            f"step {next(self.numbers)}", lambda context: steps.run_command(context, ["sh", "-c", script], dict(os.environ), limit, judge)
         )
+
+    def test_steps_with_the_same_name_are_refused(self):
+        with self.assertRaisesRegex(ValueError, "same name"):
+            self.run_all(*[self.shell("true")] * 2)
 
     def test_all_pass(self):
         status, printed = self.run_all(self.shell("true"), self.shell("exit 0"))
