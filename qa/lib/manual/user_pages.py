@@ -31,7 +31,7 @@ class Place(enum.Enum):
 REFERENCES = ("doc/cli.md", "doc/performance.md")
 # How blocks begin that are a picture, a file, or what a command prints.
 NO_COMMANDS = (
-    *("/var/log/lus/*.log {", "OPTIONS=", "[lus]", "node.session.auth.", "HEALTH_OK ", "36024c550", "<disk "),
+    *("/var/log/lus/*.log {", "OPTIONS=", "[lus]", "[Service]", "node.session.auth.", "HEALTH_OK ", "36024c550", "<disk "),
     *("lus_admin:", "lus_portal:", "scrape_configs:", "portals:", '{"changed":', "rule east_first {"),
 )
 
@@ -101,6 +101,7 @@ TYPED = {
         *("apt-get install ./", "apt-get purge ", "install -", "chown ceph ", "rm -r /var/"),
         *("systemctl enable --now ceph-lus", "systemctl disable --now ceph-lus", "systemctl restart ceph-lus", "systemctl stop 'ceph-lus"),
         *("scp ", "systemctl start ceph-lus", "systemctl kill ", "systemctl enable --now ceph-rbd-mirror@"),
+        *("systemctl stop --no-block 'ceph-rbd-mirror@", "systemctl start ceph-rbd-mirror@"),
         *("lusd ", "lus daemon auth a", "lus daemon auth ID", "ceph daemon /run/", "ceph auth get-or-create client.rbd-mirror."),
     ),
     Place.ANSIBLE: ("ansible-playbook ",),
