@@ -145,7 +145,7 @@ impl Remembered {
         self.trim(after)
     }
 
-    /// Those of `targets` that have any restriction, in effect or remembered.
+    /// Returns the `targets` that have any restriction, in effect or remembered.
     fn restricted_targets(&self, access: &Access<'_>, targets: BTreeSet<&Iqn>) -> BTreeSet<Iqn> {
         let with_rules = self.iter().filter(|(_, removal)| !removal.rules.is_empty());
         let remembered = BTreeSet::from_iter(with_rules.filter_map(|(entry, _)| entry.target()));

@@ -31,7 +31,7 @@ struct Host {
     is_idle: bool,
 }
 
-/// What the administrator has asked for in one target.
+/// The access that the administrator has asked for in one target.
 #[derive(Debug, Clone, Default)]
 struct Target {
     rule: usize,

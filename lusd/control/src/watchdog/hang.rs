@@ -16,7 +16,7 @@ use super::tracker::{Component, GAP, PING_INTERVAL};
 use crate::rados::Rados;
 use crate::rados::clients::{DataClient, DataClients};
 
-/// What is known about the thread of a stuck component.
+/// The known state of the thread of a stuck component.
 #[derive(Clone, Debug, Default)]
 pub(super) enum ThreadState {
     /// No component is stuck, or its thread has responded.

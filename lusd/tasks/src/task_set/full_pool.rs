@@ -18,7 +18,7 @@ use super::state::Tasks;
 use super::task::{Halt, Operation, Task, Wait};
 use crate::refusal::Refusal;
 
-/// What a full pool has done to a task.
+/// The effects of a full pool on a task.
 #[derive(Default)]
 pub(super) struct FullPoolState {
     /// When the task first found no room.

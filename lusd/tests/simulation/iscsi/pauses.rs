@@ -37,7 +37,7 @@ const QEMU_DELAYS_MS: [u64; 7] = [8, 32, 128, 512, 2048, 8192, 32768];
 /// Linux without multipath and Windows fail their commands when they have had no session for this long.
 const NO_SESSION_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// What a host does about a command that has not succeeded.
+/// A host's reaction to a command that has not succeeded.
 enum Reaction {
     Repeat,
     /// Adds this much towards [`FAILURES`].
