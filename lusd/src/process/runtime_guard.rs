@@ -1,5 +1,7 @@
 //! Ends the process if the control plane's runtime stands still. The watchdog runs on that runtime, and so cannot notice.
 
+#![expect(clippy::disallowed_methods, reason = "the guard sleeps on its own thread")]
+
 use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
 use std::sync::atomic::Ordering::Relaxed;
