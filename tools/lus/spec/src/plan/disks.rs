@@ -53,12 +53,17 @@ impl<'a> Disks<'a> {
         let exact =
             |disk: &Disk| by_id(disk).or(named.get(&disk.name).copied().filter(|lu| lu.name() == disk.name));
         let claimed: HashSet<LuId> = spec.disks.iter().filter_map(exact).map(|lu| lu.id).collect();
+        let identified: HashSet<LuId> = spec.disks.iter().filter_map(|disk| disk.id).collect();
         let (mut matches, mut listed, mut kept) = (Vec::new(), HashMap::new(), HashSet::new());
         for disk in &spec.disks {
             let renamed =
                 named.get(&disk.name).copied().filter(|lu| disk.id.is_none() && !claimed.contains(&lu.id));
             let lu = exact(disk).or(renamed);
             if let Some(lu) = lu {
+                // Disks that have swapped names have lost their former names, but their IDs leave no doubt.
+                if !named.get(&disk.name).is_some_and(|holder| identified.contains(&holder.id)) {
+                    check_name(disk, lu)?;
+                }
                 check_identity(disk, lu)?;
                 if !kept.insert(lu.id) {
                     return Err(Error::invalid(
@@ -84,13 +89,20 @@ impl<'a> Disks<'a> {
     }
 }
 
-fn check_identity(disk: &Disk, lu: &Lu) -> Result<()> {
+fn check_name(disk: &Disk, lu: &Lu) -> Result<()> {
     let name = lu.name();
     if name != disk.name && !lu.former_names.contains(&disk.name) {
         let rename = command!("lus lu rename {} {}", name, disk.name);
-        let why = format!("this id belongs to {name}; omit id and wwn for a new disk, or run: {rename}");
+        let why = format!(
+            "this id belongs to {name}; write that name, omit id and wwn for a new disk, or run: {rename}"
+        );
         return Err(Error::invalid(disk.line, why));
     }
+    Ok(())
+}
+
+fn check_identity(disk: &Disk, lu: &Lu) -> Result<()> {
+    let name = lu.name();
     let designators = |it: &lus_map::Designators| match it.second_wwn() {
         Some(wwn) => format!("{}, {wwn}", it.t10_id()),
         None => it.t10_id().to_owned(),
