@@ -109,12 +109,13 @@ mod tests {
         let first = then(&first, |map, origin| change::host::add(map, origin, &closed, &old));
         let second = then(&first, |map, origin| change::host::add(map, origin, &closed, &new));
         let second = then(&second, |map, origin| change::target::create(map, origin, &open, true));
-        let admitted = |admission: &Admission| {
+        let admitted = |admission: &Admission, hosts_of_open: &[&Iqn]| {
+            let hosts = hosts_of_open.iter().map(ToString::to_string).collect();
             let listed =
                 TargetView { hosts: [&old, &new].map(Iqn::to_string).into(), ..TargetView::default() };
             let targets = [
                 (closed.to_string(), listed),
-                (open.to_string(), TargetView { open: true, ..TargetView::default() }),
+                (open.to_string(), TargetView { open: true, hosts, ..TargetView::default() }),
             ];
             let view = admission.restrict(View { targets: targets.into(), ..View::default() });
             [(&closed, &old), (&closed, &new), (&open, &new)]
@@ -133,15 +134,15 @@ mod tests {
         set_version("damaged");
         admission.prepare(&first.diff(&second)).await;
         assert!(tokio::time::timeout(Duration::from_secs(60), admission.released()).await.is_err());
-        assert_eq!(admitted(&admission), [true, false, false]);
+        assert_eq!(admitted(&admission, &[]), [true, false, false]);
         set_version("1");
         assert_eq!(admission.released().await, Some(()));
-        assert_eq!(admitted(&admission), [true; 3]);
+        assert_eq!(admitted(&admission, &[]), [true; 3]);
 
         // A host that an open target lists may have a secret too.
         let third = then(&second, |map, origin| change::host::add(map, origin, &open, &new));
         set_version("damaged");
         admission.prepare(&second.diff(&third)).await;
-        assert_eq!(admitted(&admission), [true, true, false]);
+        assert_eq!(admitted(&admission, &[&new]), [true, true, false]);
     }
 }
