@@ -8,7 +8,7 @@ use serde::Serialize;
 use crate::cli::output::first_few;
 use crate::cluster::session::Session;
 
-/// What a host must prove when it logs in.
+/// The authentication that a host must pass when it logs in.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub(crate) struct Authentication {
     /// `none`, `chap` or `dhchap`; `locked` if the host cannot log in until it gets a new secret or key; `unknown` if the
