@@ -186,6 +186,8 @@ impl ReconcilerState {
         let mut error_scan = tokio::time::interval(ERROR_SCAN_INTERVAL);
         let map = maps.borrow_and_update().clone();
         self.unseen = map.lus().map(|lu| lu.id).collect();
+        // The secrets were read before the daemon registered, which can take long.
+        self.admission.prepare(&map.diff_from_empty()).await;
         self.apply(map, &follow);
         self.check_initial_scan();
         loop {
