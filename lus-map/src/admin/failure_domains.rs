@@ -195,9 +195,14 @@ pub fn describe(
             commands.push(crate::command!("ceph osd pool set {} {} {}", lus_pool, key, wanted));
         }
     }
+    let caution = if images.size < map.size || images.min_size == 1 && map.min_size > 1 {
+        "; that would make the map less durable, so prefer three copies in three failure domains for both pools"
+    } else {
+        ""
+    };
     format!(
         "the loss of {domain} can stop the pool {lus_pool}, and with it every failover, although the pool {name} would survive; \
-         to give both the same CRUSH placement: {}",
+         to give both the same CRUSH placement: {}{caution}",
         commands.join(" && ")
     )
 }
@@ -284,5 +289,7 @@ mod tests {
             text.ends_with(": ceph osd pool set .lus size 3 && ceph osd pool set .lus min_size 2"),
             "{text}"
         );
+        let text = describe("zone z0", (".lus", &pool(("hosts", 3, 2))), ("rbd", &pool(("zones", 2, 1))));
+        assert!(text.contains("min_size 1; that would make the map less durable"), "{text}");
     }
 }

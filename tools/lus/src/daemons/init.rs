@@ -83,10 +83,12 @@ impl ImagePools {
             .collect()
     }
 
-    /// Returns the pool that the fewest others outlast, and of those the one with the most copies.
+    /// Returns the pool that the fewest others outlast, and of those the one with the most copies. A pool without
+    /// redundancy is for scratch data, and no model for the map.
     fn most_available(&self) -> Option<&(String, Replication)> {
         self.pools
             .iter()
+            .filter(|(_, own)| own.size > 1)
             .min_by_key(|(name, own)| (self.weaknesses(name, own).len(), std::cmp::Reverse(own.size)))
     }
 }
@@ -154,7 +156,7 @@ async fn ensure_pool(cluster: &Cluster, pool: &str) -> Result<(Reply, Vec<String
                         model.crush_rule, model.size
                     )
                 }
-                None => "the pool has Ceph's default CRUSH rule, because no pool has the application rbd yet"
+                None => "the pool has Ceph's default CRUSH rule, because there is no RBD pool with several copies yet"
                     .to_owned(),
             });
             Reply::done(format!("pool '{pool}' created"))
