@@ -32,6 +32,7 @@ mod place;
 mod progress;
 mod release;
 mod rename;
+mod renames;
 mod reservation;
 mod resize;
 mod rm;
@@ -46,8 +47,9 @@ mod zeroes;
 
 pub(crate) use former::{default_wwn_of, wwn_of};
 pub(crate) use identity::Identity;
-pub(crate) use names::{current_name, follow_rename, update_names};
+pub(crate) use names::{current_name, update_names};
 pub(crate) use release::found_in;
+pub(crate) use renames::{Intent, Renames, follow_renames};
 pub(crate) use rm::remove_unmapped;
 pub(crate) use shape::Shape;
 

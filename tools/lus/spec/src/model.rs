@@ -24,6 +24,23 @@ pub struct Spec {
     pub is_unframed_export: bool,
 }
 
+impl Spec {
+    /// Every mention of a disk in the file.
+    pub fn disk_names(&self) -> impl Iterator<Item = &LuName> {
+        let members = self.disk_groups.iter().flat_map(|group| &group.disks).map(|(_, name)| name);
+        let scheduled = self.schedules.iter().filter_map(|schedule| match &schedule.of {
+            Scheduled::Disk(name) => Some(name),
+            Scheduled::Group(_) => None,
+        });
+        let mappings = self.targets.iter().flat_map(|target| {
+            let of_groups = target.groups.iter().flat_map(|group| &group.luns);
+            target.luns.iter().chain(of_groups).chain(target.hosts.iter().flat_map(|host| &host.luns))
+        });
+        let listed = self.disks.iter().map(|disk| &disk.name);
+        listed.chain(members).chain(scheduled).chain(mappings.map(|mapping| &mapping.disk))
+    }
+}
+
 #[derive(Debug, Clone)]
 pub struct Portal {
     pub line: Line,

@@ -14,6 +14,7 @@ use crate::access::lun::quarantine_logins;
 use crate::cli::error::{Failure, Result};
 use crate::cli::options::Really;
 use crate::cluster::session::Session;
+use crate::lu::Intent;
 
 /// Handles `api/client/{target}/{host}`: adds or removes a host. Removal also unmaps the host's LUs, so the host must
 /// be logged out.
@@ -47,7 +48,8 @@ pub(super) async fn lun(
     fields: &Fields,
 ) -> Result<ApiResponse> {
     let (target, host) = (iqn(target)?, parse_host(host)?);
-    let disk = crate::lu::current_name(session, &fields.required("disk")?).await?;
+    let intent = if method == Method::Delete { Intent::WithoutPool } else { Intent::Grant };
+    let disk = crate::lu::current_name(session, &fields.required("disk")?, intent).await?;
     if method == Method::Delete {
         let changed = session
             .change(|map, origin| mappings::unmap_from_host(map, origin, &target, &host, &disk))
@@ -81,8 +83,10 @@ pub(super) async fn group(
         return Ok(remove(session, group, LunsOnLeave::Keep, true).await?.into_reply().into());
     }
     let (hosts, mut disks): (Vec<Iqn>, Vec<LuName>) = (fields.list("members")?, fields.list("disks")?);
+    let intent =
+        if fields.non_empty("action") == Some("remove") { Intent::WithoutPool } else { Intent::Grant };
     for disk in &mut disks {
-        *disk = crate::lu::current_name(session, disk).await?;
+        *disk = crate::lu::current_name(session, disk, intent).await?;
     }
     if hosts.iter().any(mappings::is_placeholder) {
         return Err(placeholder_error());

@@ -1,7 +1,5 @@
 //! API endpoints that create, resize and remove LUs.
 
-use std::time::Duration;
-
 use lus_map::{LuId, LuName, Wwn};
 use lusd_ceph::Errno;
 use uuid::Uuid;
@@ -16,7 +14,7 @@ use crate::cli::size::Size;
 use crate::cluster::image;
 use crate::cluster::session::Session;
 use crate::lu::default_wwn_of;
-use crate::lu::{Identity, LuCommand, Shape, follow_rename, remove_unmapped};
+use crate::lu::{Identity, Intent, LuCommand, Shape, follow_renames, remove_unmapped};
 
 /// Handles `api/disk/{pool}/{image}`.
 pub(super) async fn disk(
@@ -43,7 +41,7 @@ async fn change(session: &Session, lu: LuName, fields: &Fields) -> Result<ApiRes
         Some("create") => create(session, lu, size, fields).await,
         Some("resize") => {
             let size = size.ok_or_else(|| Failure::invalid("the field 'size' is missing"))?;
-            let lu = crate::lu::current_name(session, &lu).await?;
+            let lu = crate::lu::current_name(session, &lu, Intent::Change).await?;
             Ok(LuCommand::Resize { lu, size, really: Really { yes: false } }.run(session).await?.into())
         }
         Some("reconfigure") => {
@@ -69,7 +67,7 @@ async fn create(session: &Session, lu: LuName, size: Option<Size>, fields: &Fiel
         Some(text) => identity(text)?,
         None => Identity::default(),
     };
-    follow_rename(session, &lu, Duration::MAX).await?;
+    follow_renames(session, std::slice::from_ref(&lu), Intent::Change).await?;
     let size = size.filter(|_| fields.flag("create_image").is_ok_and(|flag| flag != Some(false)));
     fields.flag("create_image")?;
     let command = match size {
@@ -132,7 +130,7 @@ fn identity(text: &str) -> Result<Identity> {
 async fn remove(session: &Session, lu: LuName, fields: &Fields) -> Result<ApiResponse> {
     let preserves = fields.flag("preserve_image")?;
     if preserves == Some(false) {
-        follow_rename(session, &lu, Duration::MAX).await?;
+        follow_renames(session, std::slice::from_ref(&lu), Intent::Remove).await?;
     }
     match preserves {
         Some(true) => {

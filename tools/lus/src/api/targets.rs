@@ -14,6 +14,7 @@ use crate::access::lun::quarantine_logins;
 use crate::access::target::{TargetCommand, no_such_target};
 use crate::cli::error::{Failure, Result};
 use crate::cluster::session::Session;
+use crate::lu::Intent;
 
 /// Handles `api/target/{target}`: creates or removes a target.
 pub(super) async fn target(
@@ -86,7 +87,8 @@ pub(super) async fn lun(
     fields: &Fields,
 ) -> Result<ApiResponse> {
     let target = iqn(target)?;
-    let disk = crate::lu::current_name(session, &fields.required("disk")?).await?;
+    let intent = if method == Method::Delete { Intent::WithoutPool } else { Intent::Grant };
+    let disk = crate::lu::current_name(session, &fields.required("disk")?, intent).await?;
     if method == Method::Delete {
         let changed =
             session.change(|map, origin| mappings::remove_from_target(map, origin, &target, &disk)).await?;

@@ -3,15 +3,13 @@
 //! The names in a command are made current before it runs, so its checks, its reply and the map's history all name the
 //! disk that it changes.
 
-use std::time::Duration;
-
-use lus_map::change::lu::FoundImage;
-use lus_map::{Backend, ImageSpec, Lu, LuName, Refusal, change, command};
-use lusd_ceph::{Errno, ImageLocation};
+use lus_map::{Backend, Lu, LuName, Refusal, change, command};
+use lusd_ceph::Errno;
 
 use super::LuCommand;
 use super::group::GroupCommand;
 use super::op_command::OpCommand;
+use super::renames::{Intent, follow_renames};
 use super::schedule::ScheduleCommand;
 use super::snap::SnapCommand;
 use crate::access::lun::LunCommand;
@@ -22,24 +20,20 @@ use crate::cluster::image;
 use crate::cluster::session::Session;
 use crate::daemons::location::LocationCommand;
 
-/// How long a command that does not need a disk's pool waits for the image's name. It must work while that pool hangs.
-const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
-
 /// Replaces each former name in `command` by the disk's current name, and says so.
 ///
 /// # Errors
-/// As [`follow_rename`] and [`current_name`].
+/// As [`current_name`].
 pub(crate) async fn update_names(session: &Session, command: &mut Command) -> Result<()> {
-    let mut timeout = LOOKUP_TIMEOUT;
-    if let Command::Lu(command) = command {
-        timeout = if command.needs_pool() { Duration::MAX } else { timeout };
-        if let Some(name) = command.exact_name() {
-            follow_rename(session, name, timeout).await?;
-        }
-    }
-    let begun = std::time::Instant::now();
-    for name in disks_of(command) {
-        follow_rename(session, name, timeout.saturating_sub(begun.elapsed())).await?;
+    let (intent, exact) = match &*command {
+        Command::Lu(command) => (command.intent(), command.exact_name().cloned()),
+        Command::Lun(LunCommand::Map { .. }) => (Intent::Grant, None),
+        _ => (Intent::WithoutPool, None),
+    };
+    let disks = disks_of(command);
+    let names = Vec::from_iter(disks.iter().map(|name| (**name).clone()).chain(exact));
+    follow_renames(session, &names, intent).await?;
+    for name in disks {
         let current = resolve(session, name).await?;
         if current != *name {
             print_stderr(format_args!("logical unit '{name}' is now called '{current}'"));
@@ -52,53 +46,10 @@ pub(crate) async fn update_names(session: &Session, command: &mut Command) -> Re
 /// Returns the current name of the disk that `name` means, or `name` itself if it means none.
 ///
 /// # Errors
-/// ENOENT for a former name that another image has taken. That name then ends for good. Also as [`follow_rename`].
-pub(crate) async fn current_name(session: &Session, name: &LuName) -> Result<LuName> {
-    follow_rename(session, name, LOOKUP_TIMEOUT).await?;
+/// ENOENT for a former name that another image has taken. That name then ends for good. Also as [`follow_renames`].
+pub(crate) async fn current_name(session: &Session, name: &LuName, intent: Intent) -> Result<LuName> {
+    follow_renames(session, std::slice::from_ref(name), intent).await?;
     resolve(session, name).await
-}
-
-/// Records the new name of the disk called `name`, if `rbd rename` has renamed its image. The daemons notice that only
-/// after some seconds, in which a script may already have given the name to another image.
-///
-/// # Errors
-/// EAGAIN if the new name cannot be recorded, and another image has the old one.
-pub(crate) async fn follow_rename(session: &Session, name: &LuName, timeout: Duration) -> Result<()> {
-    let map = session.map_if_any().await?;
-    let Some(lu) = map.as_ref().and_then(|map| map.lu_by_current_name(name)) else { return Ok(()) };
-    let Ok(Some(found)) = tokio::time::timeout(timeout, renamed_image(session, lu)).await else {
-        return Ok(());
-    };
-    let record = |map: &_, origin: &_| change::lu::record_names(map, origin, std::slice::from_ref(&found));
-    let is_recorded = session
-        .change(record)
-        .await
-        .is_ok_and(|changed| changed.map.lu_by_current_name(name).is_none_or(|holder| holder.id != lu.id));
-    if is_recorded || !is_another_image(session, name, lu).await? {
-        return Ok(());
-    }
-    let why = format!(
-        "the image of logical unit {name} was renamed to {}, and another image has its old name; repeat the command when \
-         lus lu ls shows the new name",
-        found.image
-    );
-    Err(Failure::new(Errno::EAGAIN, why))
-}
-
-/// Returns the image of `lu` if it has another name than the map says. A pool that is gone, or that this user cannot read,
-/// is left to the command.
-async fn renamed_image(session: &Session, lu: &Lu) -> Option<FoundImage> {
-    let (Backend::Rbd { image: spec, image_id }, None) = (&lu.backend, &lu.migration) else { return None };
-    let pool = image::pool_of(&session.cluster, lu, spec).await.ok()?;
-    match pool.find_images(std::slice::from_ref(image_id)).await.ok()?.pop()? {
-        ImageLocation::Named(name) if name != spec.image() => Some(FoundImage {
-            lu: lu.id,
-            image_id: image_id.clone(),
-            image: ImageSpec::new(pool.name(), pool.namespace(), &name).ok()?,
-            pool_id: u64::try_from(pool.id()).ok()?,
-        }),
-        _ => None,
-    }
 }
 
 /// [`current_name`] by the names in the map.
@@ -147,23 +98,21 @@ fn disks_of(command: &mut Command) -> Vec<&mut LuName> {
 }
 
 impl LuCommand {
-    /// Whether the command changes an image, and so waits for its pool anyway.
-    fn needs_pool(&self) -> bool {
-        matches!(
-            self,
+    fn intent(&self) -> Intent {
+        match self {
+            Self::Trash { .. } | Self::Rm { keep_image: false, .. } => Intent::Remove,
             Self::Create { .. }
-                | Self::Add { .. }
-                | Self::Clone { .. }
-                | Self::Resize { .. }
-                | Self::Flatten { .. }
-                | Self::Migrate { .. }
-                | Self::Rename { .. }
-                | Self::Trash { .. }
-                | Self::Rm { keep_image: false, .. }
-                | Self::Snap(
-                    SnapCommand::Rm { .. } | SnapCommand::Purge { .. } | SnapCommand::Rollback { .. }
-                )
-        )
+            | Self::Add { .. }
+            | Self::Clone { .. }
+            | Self::Resize { .. }
+            | Self::Flatten { .. }
+            | Self::Migrate { .. }
+            | Self::Rename { .. }
+            | Self::Snap(SnapCommand::Rm { .. } | SnapCommand::Purge { .. } | SnapCommand::Rollback { .. }) => {
+                Intent::Change
+            }
+            _ => Intent::WithoutPool,
+        }
     }
 
     /// The argument that takes no former name, because the command removes that disk or creates it.

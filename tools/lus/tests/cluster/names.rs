@@ -84,3 +84,18 @@ fn name_that_rbd_has_given_to_another_image_never_means_the_renamed_disk() {
         remove(&f, &new);
     }
 }
+
+#[test]
+fn removal_just_after_a_cutover_by_rbd_spares_the_promoted_image() {
+    let f = Fixture::new();
+    let [live, next, old] = ["live", "next", "old"].map(|kind| format!("{IMAGES}/{}", unique(kind)));
+    f.lus(&format!("lu create {live} 8M")).message();
+    f.lus(&format!("lu create {next} 8M")).message();
+    rbd(&format!("rename {live} {old}"));
+    rbd(&format!("rename {next} {live}"));
+    let refused = f.lus(&format!("lu rm {next} {REALLY}"));
+    assert!(refused.failure(2).contains(&live), "{refused:?}");
+    rbd(&format!("info {live}"));
+    remove(&f, &live);
+    remove(&f, &old);
+}

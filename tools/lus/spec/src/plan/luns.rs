@@ -122,7 +122,17 @@ impl Planner<'_> {
         let mut entries: Vec<(Audience, &Mapping, LuName)> = Vec::new();
         for (audience, mappings) in [(Audience::All, &target.luns)].into_iter().chain(groups).chain(hosts) {
             for mapping in mappings {
-                entries.push((audience.clone(), mapping, self.resolve(mapping.line, &mapping.disk)?));
+                let disk = self.resolve(mapping.line, &mapping.disk)?;
+                let is_new = current.get(&audience).is_none_or(|slots| !slots.contains_key(&disk));
+                if is_new && disk != mapping.disk && self.disks.current(&mapping.disk).is_some() {
+                    let why = format!(
+                        "the disk that this file calls {} is now {disk}, and another disk has its name; write the \
+                         current names, or export the file again",
+                        mapping.disk
+                    );
+                    return Err(Error::invalid(mapping.line, why));
+                }
+                entries.push((audience.clone(), mapping, disk));
             }
         }
         let mut reserved = Views::default();

@@ -29,6 +29,7 @@ use crate::config::login_reports::await_responsive_daemons;
 use crate::config::progress::Progress;
 use crate::lu::create::declared::{self, Images};
 use crate::lu::create::layout;
+use crate::lu::{Intent, Renames};
 
 const LOCK_NOTE: &str = "those secrets are random, so their hosts cannot log in until you run 'auth set' or 'auth rm' of lus host or lus target";
 
@@ -53,6 +54,8 @@ impl ApplyArgs {
     pub(crate) async fn run(&self, session: &Session) -> Result<Reply> {
         let spec = self.read()?;
         let map = map_or_empty(session).await?;
+        let renames = Renames::find(session, &map, spec.disk_names(), Intent::Grant).await;
+        let map = renames.record(session, map, self.dry_run).await;
         let disks = Disks::new(&spec, &map).map_err(|error| self.failure(error))?;
         let mut images = Images::new(session).await?;
         let mut found = self.inspect(session, &map, &disks, &mut images).await?;
@@ -68,7 +71,10 @@ impl ApplyArgs {
             checked.map(|(batches, after)| (plan, batches, after)).map_err(|error| self.failure(error))
         };
         let (plan, mut batches, after) = check(&found.new)?;
-        self.check_steps(session, &map, &disks, &plan).await?;
+        for (name, _) in &found.growing {
+            renames.check(session, &map, name, Intent::Change).await?;
+        }
+        self.check_steps(session, &map, &disks, &plan, &renames).await?;
         // The check has assumed that every daemon reports its logins. One that does not would stop the real run halfway.
         let needs_reports = !self.dry_run
             && (plan.reuses_luns || map.all_quarantined_luns().next().is_some())
@@ -228,9 +234,14 @@ impl ApplyArgs {
         map: &LusMap,
         disks: &Disks<'_>,
         plan: &Plan,
+        renames: &Renames,
     ) -> Result<()> {
         let mut protocols: BTreeSet<_> = map.all_luns().map(|it| (it.lu, it.target.is_nqn())).collect();
         for step in plan.steps() {
+            if let Op::Map { lu, .. } = &step.op {
+                let checked = renames.check(session, map, lu, Intent::Grant).await;
+                checked.map_err(|failure| self.at(step.line, failure))?;
+            }
             let checked = match &step.op {
                 Op::Map { target, lu, .. } => match disks.current(lu) {
                     Some(lu) if protocols.insert((lu.id, target.is_nqn())) => {

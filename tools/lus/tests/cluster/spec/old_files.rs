@@ -102,8 +102,21 @@ fn applying_an_export_made_before_two_disks_swapped_names_does_not_swap_their_lu
     let export = site.run("export");
     site.run("lu rename POOL/a POOL/c; lu rename POOL/b POOL/a; lu rename POOL/c POOL/b");
     assert!(!changed(&site.apply(&export, "--prune")));
+    site.run("lun unmap STORE POOL/b");
+    site.refuses(&export, "", 22, "is now POOL/b, and another disk has its name");
     site.apply("{}", "--prune").data();
     all_refused(&site, &[export], "its data in POOL/b");
+}
+
+#[test]
+fn apply_just_after_rbd_rename_does_not_map_the_renamed_disk() {
+    let site = Site::new();
+    site.run("lu create POOL/a 8M; rbd mv POOL/a POOL/b; rbd create POOL/a --size 8M");
+    let spec = "disks: POOL/a\ntargets: {name: STORE, luns: [POOL/a]}";
+    for flags in ["--dry-run", ""] {
+        let refused = site.apply(spec, flags);
+        assert!(refused.failure(17).contains("both an image and a former name"), "{refused:?}");
+    }
 }
 
 #[test]
