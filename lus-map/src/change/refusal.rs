@@ -13,6 +13,11 @@ use crate::value::interval::Interval;
 use crate::value::network::Network;
 use std::net::IpAddr;
 
+/// The ending of a noun that follows `number`.
+fn plural(number: usize) -> &'static str {
+    if number == 1 { "" } else { "s" }
+}
+
 /// Why a requested map change was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
@@ -91,7 +96,7 @@ pub enum Refusal {
         lun: Option<Lun>,
     },
     /// The group still has hosts or LUNs.
-    #[error("host group {group} of target {target} has {hosts} hosts and {luns} LUNs")]
+    #[error("host group {group} of target {target} has {hosts} host{} and {luns} LUN{}", plural(*.hosts), plural(*.luns))]
     GroupInUse {
         /// The target.
         target: Iqn,
@@ -372,7 +377,7 @@ pub enum Refusal {
     #[error("target {0} has no free LUN")]
     NoFreeLun(Iqn),
     /// The target still has hosts or LUNs.
-    #[error("target {target} has {hosts} hosts and {luns} LUNs")]
+    #[error("target {target} has {hosts} host{} and {luns} LUN{}", plural(*.hosts), plural(*.luns))]
     TargetInUse {
         /// The target.
         target: Iqn,

@@ -68,6 +68,9 @@ fn main() -> ExitCode {
     let code = match done {
         Ok(()) => 0,
         Err(failure) => {
+            if let Some(hint) = usage::hint(&root, &words) {
+                output::print_stderr(hint);
+            }
             output::print_stderr(&failure);
             failure.exit_code()
         }

@@ -12,20 +12,65 @@ const NAMED_ARGUMENTS: [(&str, &str); 4] =
 /// The options of `rbd` that give the pool of the disk.
 const POOL_OPTIONS: [&str; 2] = ["--pool", "-p"];
 /// Other names of subcommands.
-const ALIASES: [(&str, &str); 5] =
-    [("ls", "list"), ("rm", "remove"), ("rename", "mv"), ("rollback", "revert"), ("snap", "snapshot")];
+const ALIASES: [(&str, &str); 7] = [
+    ("ls", "list"),
+    ("rm", "remove"),
+    ("rename", "mv"),
+    ("rollback", "revert"),
+    ("snap", "snapshot"),
+    ("add", "create"),
+    ("create", "add"),
+];
+/// Other names of long options.
+const OPTION_ALIASES: [(&str, &[&str]); 4] = [
+    ("chap-name", &["username"]),
+    ("bandwidth", &["bps"]),
+    ("read-bandwidth", &["read-bps"]),
+    ("write-bandwidth", &["write-bps"]),
+];
+/// Advice for a word that cannot be translated. Each row has the command, which is empty for all that set a secret, and the word.
+const HINTS: [(&str, &str, &str); 9] = [
+    (
+        "",
+        "--password",
+        "a secret on the command line is visible to other users; give it with --in-file FILE, or - for stdin",
+    ),
+    ("host auth set", "--user", "--user is the Ceph user of this command; the name for CHAP is --chap-name"),
+    ("host", "set-chap", "to set a host's secret: lus host auth set TARGET HOST --in-file FILE"),
+    ("host", "info", "to show a host: lus host ls TARGET, and lus host connections TARGET HOST"),
+    ("lu trash", "ls", "lus lu ls shows the disks in the trash too, with the state trashed"),
+    ("lu ls", "--trash", "lus lu ls shows the disks in the trash too, with the state trashed"),
+    ("lu clone", "--pool", "name the pool in the new disk: lus lu clone POOL/IMAGE@SNAPSHOT POOL/NEW"),
+    ("lu", "children", "to list the clones of a disk: rbd children POOL/IMAGE"),
+    ("lu snap", "protect", "a clone needs no protected snapshot; to keep a snapshot: lus lu snap hold"),
+];
 
-/// Adds the [`ALIASES`] to `command` and to all commands below it.
+/// Adds the [`ALIASES`] and [`OPTION_ALIASES`] to all commands below `command`, where their names are free.
 pub(crate) fn add_aliases(command: Command) -> Command {
-    let alias = ALIASES.iter().find(|(name, _)| *name == command.get_name()).map(|(_, alias)| *alias);
-    let alias = alias.filter(|alias| command.get_all_aliases().all(|known| known != *alias));
-    command.aliases(alias).mut_subcommands(add_aliases)
+    let free =
+        Vec::from_iter(ALIASES.into_iter().filter(|(_, alias)| command.find_subcommand(alias).is_none()));
+    let with_option_aliases = |arg: Arg| {
+        let aliases = OPTION_ALIASES.iter().find(|(long, _)| arg.get_long() == Some(long));
+        arg.aliases(aliases.map_or(&[][..], |(_, aliases)| aliases))
+    };
+    command.mut_args(with_option_aliases).mut_subcommands(|subcommand| {
+        let alias = free.iter().find(|(name, _)| *name == subcommand.get_name()).map(|(_, alias)| *alias);
+        add_aliases(subcommand.aliases(alias))
+    })
+}
+
+/// Returns advice for a failure of the command `path`.
+pub(crate) fn hint(path: &str, words: &[String]) -> Option<&'static str> {
+    let has = |wanted: &str| words.iter().any(|word| word.split('=').next() == Some(wanted));
+    let applies = |command: &str| command == path || (command.is_empty() && path.ends_with("auth set"));
+    HINTS.iter().find(|(command, word, _)| applies(command) && has(word)).map(|(.., hint)| *hint)
 }
 
 /// Translates the words of a command line, which begin with the program's name.
 pub(crate) fn translate(root: &Command, words: Vec<OsString>) -> Vec<OsString> {
     let Some(mut line) = Line::split(root, &words) else { return words };
-    let is_changed = [line.name_input_file(), line.place_named_arguments(), line.split_snapshot()];
+    let is_changed =
+        [line.name_input_file(), line.name_host(), line.place_named_arguments(), line.split_snapshot()];
     if !is_changed.contains(&true) {
         return words;
     }
@@ -44,8 +89,8 @@ struct Line<'a> {
 }
 
 fn is_called(arg: &Arg, option: &str) -> bool {
-    let longs = arg.get_long_and_visible_aliases().unwrap_or_default();
-    longs.iter().any(|long| option.strip_prefix("--") == Some(long))
+    let mut longs = arg.get_long().into_iter().chain(arg.get_all_aliases().unwrap_or_default());
+    longs.any(|long| option.strip_prefix("--") == Some(long))
         || arg.get_short().is_some_and(|short| option == format!("-{short}"))
 }
 
@@ -79,6 +124,9 @@ impl<'a> Line<'a> {
                     (None, None) if POOL_OPTIONS.contains(&option) && line.position_of("lu") == Some(0) => {
                         line.pool.replace(value()?).is_none().then_some(())?;
                     }
+                    (None, None) if POOL_OPTIONS.contains(&option) && line.position_of("pool") == Some(0) => {
+                        line.named.push((0, value()?));
+                    }
                     _ => line.other.push(word.clone()),
                 }
             } else if let Some(subcommand) = line.command.find_subcommand(&word) {
@@ -107,6 +155,19 @@ impl<'a> Line<'a> {
             self.other.push(option);
         }
         is_file
+    }
+
+    /// `lus lun ls TARGET HOST` is `lus lun ls TARGET --host HOST`.
+    fn name_host(&mut self) -> bool {
+        let is_host = self.command.get_name() == "ls"
+            && self.command.get_arguments().any(|arg| is_called(arg, "--host"))
+            && (self.command.get_positionals().count(), self.positional.len()) == (1, 2);
+        if is_host {
+            let mut option = OsString::from("--host=");
+            option.push(self.positional.remove(1));
+            self.other.push(option);
+        }
+        is_host
     }
 
     /// `lus lu create --pool rbd --size 1G web1` is `lus lu create rbd/web1 1G`. A value never takes the place of an
@@ -174,6 +235,12 @@ mod tests {
             ("lu group snapshot remove db@s --if-exists", "lu group snap rm db s --if-exists"),
             ("lu mv rbd/a rbd/b", "lu rename rbd/a rbd/b"),
             ("lun list", "lun ls"),
+            ("lun ls iqn.a iqn.b", "lun ls iqn.a --host iqn.b"),
+            ("lu ls -p ssd", "lu ls ssd"),
+            ("host group create iqn.a esx", "host group add iqn.a esx"),
+            ("target add iqn.a", "target create iqn.a"),
+            ("lu limit --bps 10M --image a -p rbd", "lu limit rbd/a --bandwidth 10M"),
+            ("host auth set iqn.a iqn.b --username x", "host auth set iqn.a iqn.b --chap-name x"),
             ("apply site.yaml --dry-run", "apply -i site.yaml --dry-run"),
             ("apply --confirm disruption -", "apply --confirm disruption -i -"),
             ("lu group clone db@s test --pool ssd", "lu group clone db@s test --pool ssd"),
@@ -181,6 +248,19 @@ mod tests {
         ] {
             let expected = parse(&mut root, ours, false).unwrap_or_else(|| panic!("{ours}"));
             assert_eq!(parse(&mut root, theirs, true), Some(expected), "{theirs}");
+        }
+    }
+
+    #[test]
+    fn each_hint_appears_in_the_error_for_its_word() {
+        let mut root = command();
+        for (path, word, hint) in HINTS {
+            let line = format!("{} {word}", if path.is_empty() { "target auth set" } else { path });
+            let words = Vec::from_iter(line.split(' ').map(str::to_owned));
+            let error =
+                root.try_get_matches_from_mut(["lus"].into_iter().chain(line.split(' '))).unwrap_err();
+            let shown = format!("{:?}", crate::cli::usage::render_error(&root, &words, &error));
+            assert!(shown.contains(hint), "{line}: {shown}");
         }
     }
 

@@ -22,12 +22,13 @@ pub(crate) fn render_error(root: &Command, words: &[String], error: &Error) -> U
     let mut root = root.clone();
     root.build();
     let named = match_command(&root, words);
+    let hint = super::spelling::hint(&named.path, words).map(|hint| format!("{hint}\n")).unwrap_or_default();
     let problem = match error.kind() {
         ErrorKind::DisplayHelp | ErrorKind::DisplayVersion => {
             return UsageOutput::Help(error.render().to_string());
         }
         _ if named.is_incomplete() => {
-            return UsageOutput::Invalid(no_such_command(&root, &named, words));
+            return UsageOutput::Invalid(hint + &no_such_command(&root, &named, words));
         }
         kind => problem(kind, named.command, error),
     };
@@ -35,7 +36,14 @@ pub(crate) fn render_error(root: &Command, words: &[String], error: &Error) -> U
         true => String::new(),
         false => signature(&named.path, named.command) + "\n",
     };
-    UsageOutput::Invalid(format!("Invalid command: {problem}\n{signature}Error EINVAL: invalid command\n"))
+    UsageOutput::Invalid(format!(
+        "Invalid command: {problem}\n{signature}{hint}Error EINVAL: invalid command\n"
+    ))
+}
+
+/// Returns advice for a command that was parsed and has failed, if one of its words may have been meant otherwise.
+pub(crate) fn hint(root: &Command, words: &[String]) -> Option<&'static str> {
+    super::spelling::hint(&match_command(root, words).path, words)
 }
 
 /// The deepest subcommand that the leading arguments select.
