@@ -40,7 +40,9 @@ use crate::value::time::Timestamp;
 pub use self::assemble::assemble;
 pub use self::detail::{Detail, Subject};
 pub use self::mute::{MUTES_OBJECT, Mute};
-pub use self::observations::{ForeignLock, LuStatus, MissingCaps, Observations, Resync, Startup};
+pub use self::observations::{
+    ForeignLock, LuStatus, MissingCaps, MissingCopy, Observations, Resync, Startup,
+};
 pub use self::reports::DaemonReports;
 
 /// How long an LU may remain unserved after it was assigned to a daemon before a health check is raised. Long enough

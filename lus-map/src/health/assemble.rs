@@ -22,6 +22,7 @@ pub fn assemble(map: &LusMap, seen: &Observations, now: Timestamp) -> Vec<Health
         images::primary_twice(map, &seen.primary_twice),
         images::mirrored_clones(map, &seen.mirrored_clones),
         images::resyncs(map, &seen.resyncs),
+        images::unprotected(map, &seen.unprotected),
         interrupted(map, &seen.silent_commands),
         daemon_down(map),
         daemon_flapping(map, now),

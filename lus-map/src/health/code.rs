@@ -212,6 +212,10 @@ codes! {
     MirrorResync "LUS_MIRROR_RESYNC" Warn, "1 mirrored disk needs a resync", "{} mirrored disks need a resync",
         "a mirrored disk was rolled back, shrunk or flattened, or lost a snapshot that rbd-mirror needed, so its copy may have \
          wrong data", "follow the section 'Resync a copy' in doc/site.md, whose last step clears this warning";
+    MirrorNoCopy "LUS_MIRROR_NO_COPY" Warn, "1 mirrored disk has no safe copy", "{} mirrored disks have no safe copy",
+        "the disk might not survive the loss of this site, because the other site has not finished its first copy or a resync, or \
+         one more transfer after that", "let rbd-mirror finish, and take a mirror snapshot; after a forced promotion, first resync \
+         the other site as in doc/site.md";
     ImageTwice "LUS_IMAGE_TWICE" Warn, "1 image is primary at two sites", "{} images are primary at two sites",
         "a mirrored image is primary at both sites: after a forced promotion, both sites serve the disk and their \
          data diverges; it is only a warning because it also appears for up to a minute after a planned switchover", "serve the disk at one site only; see the section 'Site A is there again' in doc/site.md";

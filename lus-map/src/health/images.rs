@@ -3,7 +3,9 @@
 use crate::advice::printable;
 use crate::command;
 use crate::health::code::Code;
-use crate::health::{Detail, HealthCheck, LuStatus, Observations, Resync, SERVE_GRACE, Startup, Subject};
+use crate::health::{
+    Detail, HealthCheck, LuStatus, MissingCopy, Observations, Resync, SERVE_GRACE, Startup, Subject,
+};
 use crate::map::LusMap;
 use crate::value::id::{LuId, LuName};
 use crate::value::time::Timestamp;
@@ -36,7 +38,7 @@ pub(super) fn foreign_holder(map: &LusMap, seen: &Observations) -> Option<Health
 pub(super) fn non_primary(map: &LusMap, seen: &Observations) -> Option<HealthCheck> {
     per_lu(Code::ImageChanged, map, seen, |name, status| {
         (status.is_non_primary && seen.daemons.for_lu(status.id).next().is_none()).then(|| {
-            let remedy = command!("rbd mirror image promote {}", name);
+            let remedy = command!("lus map promote {}", name);
             format!("{name}: its image is a non-primary mirror copy; promote it with: {remedy}")
         })
     })
@@ -111,6 +113,24 @@ pub(super) fn resyncs(map: &LusMap, resyncs: &[Resync]) -> Option<HealthCheck> {
     }));
     detail.sort_unstable_by(|one, other| one.text.cmp(&other.text));
     HealthCheck::from_details(Code::MirrorResync, detail)
+}
+
+pub(super) fn unprotected(map: &LusMap, lus: &[(LuId, MissingCopy)]) -> Option<HealthCheck> {
+    let mut detail = Vec::from_iter(lus.iter().filter_map(|(id, why)| {
+        let name = map.lu(id)?.name();
+        let (status, snapshot) = (command!("rbd mirror image status {}", name), command!("rbd mirror image snapshot {}", name));
+        let text = match why {
+            MissingCopy::NoPeer => format!("no other site copies it; add a peer by doc/site.md, and then run: {snapshot}"),
+            MissingCopy::FullCopy => format!("the other site is making a full copy; to see its progress: {status}"),
+            MissingCopy::OneTransfer => format!(
+                "the other site has not yet received a full copy and one more transfer; when {status} shows up+replaying, \
+                 run: {snapshot}"
+            ),
+        };
+        Some(Detail::new(Subject::Lu(*id), format!("{name}: {text}")))
+    }));
+    detail.sort_unstable_by(|one, other| one.text.cmp(&other.text));
+    HealthCheck::from_details(Code::MirrorNoCopy, detail)
 }
 
 /// Builds a check with one line for each of `lus`, in alphabetical order.

@@ -31,6 +31,8 @@ pub struct Observations {
     pub mirrored_clones: Vec<LuId>,
     /// LUs whose image may differ between the sites.
     pub resyncs: Vec<Resync>,
+    /// Mirrored LUs that might not survive the loss of this site.
+    pub unprotected: Vec<(LuId, MissingCopy)>,
     /// The status of each LU's image and lock.
     pub lus: Vec<LuStatus>,
     /// The daemons' own health reports, and the daemons that did not respond.
@@ -46,6 +48,17 @@ pub struct Resync {
     pub cause: String,
     /// True if the change was made at another site, so that the image here is the copy.
     pub is_copy: bool,
+}
+
+/// Why a mirrored image has no copy that would survive the loss of its site.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum MissingCopy {
+    /// No other site is set up to copy the image.
+    NoPeer,
+    /// A first copy or a resync has not ended.
+    FullCopy,
+    /// The other site has at most a full copy, which an interrupted transfer can destroy.
+    OneTransfer,
 }
 
 /// A pool that a daemon needs but that its cephx caps do not cover.

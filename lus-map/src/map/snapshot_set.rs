@@ -166,6 +166,30 @@ impl Schedule {
         sets.iter().rfind(|set| set.is_of(self)).map(|set| set.created)
     }
 
+    /// Recognizes the name of an RBD snapshot that this schedule has taken, perhaps at another site. The set has no members
+    /// and no sequence number yet.
+    pub fn recognize(&self, map: &LusMap, image_snapshot: &str) -> Option<SnapshotSet> {
+        let (rest, id) = image_snapshot.rsplit_once('.')?;
+        let created = Timestamp::from_compact(rest.rsplit_once('-')?.1)?;
+        let set = SnapshotSet {
+            scope: self.scope.clone(),
+            name: self.snapshot_name(created),
+            id: u64::from_str_radix(id, 16).ok().filter(|id| *id <= SET_ID_MASK)?,
+            state: SetState::Complete,
+            members: Vec::new(),
+            created,
+            sequence: 0,
+            schedule: Some((self.every, self.created)),
+            group_created: match &self.scope {
+                SnapshotScope::Group(name) => Some(map.disk_group(name)?.created),
+                SnapshotScope::Lu(_) => None,
+            },
+        };
+        // An earlier schedule with the same interval has left its snapshots to the administrator.
+        let is_own = created.0 / 1_000_000 >= self.created.0 / 1_000_000;
+        (is_own && set.image_snapshot() == image_snapshot).then_some(set)
+    }
+
     /// This schedule's snapshots among `sets` that are older than the ones it keeps. `sets` must be sorted oldest first.
     pub fn expired<'a>(&self, sets: &'a [SnapshotSet]) -> Vec<&'a SnapshotSet> {
         let mut own: Vec<_> = sets.iter().filter(|set| set.is_of(self)).collect();
@@ -183,6 +207,25 @@ mod tests {
     fn schedule(every: &str, created: u64) -> Schedule {
         let scope = "group:db".parse().unwrap();
         Schedule { min_writer: 7, scope, every: every.parse().unwrap(), keep: 2, created: Timestamp(created) }
+    }
+
+    #[test]
+    fn schedule_recognizes_only_the_names_that_it_gives() {
+        let origin = crate::Origin::new(Uuid::from_u128(1), Timestamp(1), "test");
+        let map = LusMap::create(&crate::change::create(Uuid::from_u128(1), &origin)).unwrap();
+        let scope = SnapshotScope::Lu(LuId(Uuid::from_u128(2)));
+        let hourly = Schedule { scope, ..schedule("1h", 60_500_000) };
+        let own = hourly.recognize(&map, "auto-1h-19700101T000100Z.00000000002a").unwrap();
+        assert!(own.is_of(&hourly) && own.id == 42 && own.created == Timestamp(60_000_000));
+        for name in [
+            "auto-1h-19700101T000059Z.00000000002a",
+            "auto-1d-19700101T000100Z.00000000002a",
+            "db.auto-1h-19700101T000100Z.00000000002a",
+            "auto-1h-19700101T000100Z.2a",
+            "auto-1h-19700101T000100Z",
+        ] {
+            assert_eq!(hourly.recognize(&map, name), None, "{name}");
+        }
     }
 
     fn set(sequence: u64, by: Option<&Schedule>) -> SnapshotSet {

@@ -103,8 +103,7 @@ impl Schedule {
 
     /// The name of the snapshot taken at `now`, such as `auto-1h-20261121T030000Z`.
     pub fn snapshot_name(&self, now: Timestamp) -> String {
-        let time = now.to_string().replace(['-', ':'], "");
-        format!("auto-{}-{}Z", self.every, time.split('.').next().unwrap_or_default())
+        format!("auto-{}-{}", self.every, now.compact())
     }
 }
 

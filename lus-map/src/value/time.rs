@@ -16,6 +16,24 @@ impl Timestamp {
         Duration::from_micros(self.0.abs_diff(other.0))
     }
 
+    /// Parses the compact UTC form `20261121T030000Z`.
+    pub fn from_compact(text: &str) -> Option<Self> {
+        let compact = |seconds: u64| Self(seconds * 1_000_000).compact();
+        // Until the year 10,000, the texts sort as the times do.
+        let mut seconds = 0..253_402_300_800_u64;
+        while seconds.end - seconds.start > 1 {
+            let middle = seconds.start.midpoint(seconds.end);
+            *(if compact(middle).as_str() <= text { &mut seconds.start } else { &mut seconds.end }) = middle;
+        }
+        (compact(seconds.start) == text).then_some(Self(seconds.start * 1_000_000))
+    }
+
+    /// Formats the time in whole seconds, as `20261121T030000Z`.
+    pub fn compact(self) -> String {
+        let time = self.to_string().replace(['-', ':'], "");
+        format!("{}Z", time.split('.').next().unwrap_or_default())
+    }
+
     /// Converts days since 1970-01-01 to a Gregorian year, month and day.
     ///
     /// The calculation starts each year in March, so that the leap day comes last. 400 years have 146,097 days.
@@ -65,6 +83,11 @@ mod tests {
             (4_107_542_400_000_000, "2100-03-01T00:00:00.000000+0000"),
         ] {
             assert_eq!(Timestamp(micros).to_string(), text);
+            let whole = Timestamp(micros - micros % 1_000_000);
+            assert_eq!(Timestamp::from_compact(&Timestamp(micros).compact()), Some(whole));
+        }
+        for text in ["", "20260230T000000Z", "20261121T030000", "monday"] {
+            assert_eq!(Timestamp::from_compact(text), None, "{text}");
         }
     }
 }

@@ -150,6 +150,15 @@ impl SnapshotCatalog {
         unheld.map(|()| retired)
     }
 
+    /// Enters a complete set whose snapshots another site has taken. Returns false if a set has its name.
+    ///
+    /// # Errors
+    /// [`StoreError::Ceph`]. Safe to retry.
+    pub async fn adopt(&self, set: &SnapshotSet) -> Result<bool, StoreError> {
+        let is_free = |found: &Entries| found.named.is_none() && found.pending.is_none();
+        self.update(set, |found| is_free(found).then_some(Transition::To(SetState::Complete))).await
+    }
+
     /// Removes a set from the catalog. Any snapshots that its members still have become ordinary snapshots.
     ///
     /// # Errors

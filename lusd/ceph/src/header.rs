@@ -12,7 +12,7 @@ use crate::{Error, Features, Image, Layout, Migration, Pool, ReadOp, Result, Wri
 /// Prefix of the omap keys that hold image metadata.
 const METADATA_PREFIX: &str = "metadata_";
 /// Prefix of the omap keys that hold snapshots.
-const SNAPSHOT_PREFIX: &str = "snapshot_";
+pub(crate) const SNAPSHOT_PREFIX: &str = "snapshot_";
 /// Prefix of the metadata keys that override librbd's options.
 pub(crate) const OPTION_PREFIX: &str = "conf_";
 /// The omap keys that are read for an [`ImageHeader`], in addition to metadata.
@@ -28,7 +28,7 @@ const KEYS: [&str; 9] = [
     "migration",
 ];
 /// First version of a snapshot's encoding that has no embedded parent (Ceph 14).
-const SNAPSHOT_VERSION: u8 = 8;
+pub(crate) const SNAPSHOT_VERSION: u8 = 8;
 /// `RBD_FLAG_OBJECT_MAP_INVALID`.
 const OBJECT_MAP_INVALID: u64 = 1;
 
@@ -73,9 +73,10 @@ pub struct ParentLink {
 }
 
 /// The origin of a snapshot.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum SnapshotKind {
     /// `rbd snap create`.
+    #[default]
     User,
     /// `rbd group snap create`.
     Group,
@@ -87,8 +88,21 @@ pub enum SnapshotKind {
     Unknown,
 }
 
+/// The role of a mirror snapshot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MirrorSnapshot {
+    /// Whether the image was the primary when the snapshot was taken.
+    pub is_primary: bool,
+    /// Whether the snapshot marks a demotion, here or at the site from which it was copied.
+    pub is_demotion: bool,
+    /// For a copy, whether rbd-mirror has transferred all data.
+    pub is_complete: bool,
+    /// For a copy, the ID of the snapshot at the primary site. A forced promotion adds an *orphan*, which has none.
+    pub source_id: Option<u64>,
+}
+
 /// A snapshot's entry in the header.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SnapshotEntry {
     /// The snapshot's ID.
     pub id: u64,
@@ -104,13 +118,17 @@ pub struct SnapshotEntry {
     pub has_valid_object_map: bool,
     /// For a mirror snapshot, the UUIDs of the peers that still need it.
     pub mirror_peers: Vec<String>,
+    /// Set for a mirror snapshot.
+    pub mirror: Option<MirrorSnapshot>,
+    /// The creation time at this site in microseconds since the Unix epoch, or 0 if the header does not say.
+    pub created_us: u64,
 }
 
 /// A cursor over Ceph's little-endian encoding.
-struct Decoder<'a>(&'a [u8]);
+pub(crate) struct Decoder<'a>(pub(crate) &'a [u8]);
 
 impl<'a> Decoder<'a> {
-    fn bytes(&mut self, len: usize) -> Option<&'a [u8]> {
+    pub(crate) fn bytes(&mut self, len: usize) -> Option<&'a [u8]> {
         self.0.split_off(..len)
     }
 
@@ -126,7 +144,13 @@ impl<'a> Decoder<'a> {
         self.array().map(u64::from_le_bytes)
     }
 
-    fn sized(&mut self) -> Option<&'a [u8]> {
+    /// Reads a `utime_t`, and returns microseconds.
+    fn time_us(&mut self) -> Option<u64> {
+        let (seconds, nanoseconds) = (u32::from_le_bytes(self.array()?), u32::from_le_bytes(self.array()?));
+        Some(u64::from(seconds) * 1_000_000 + u64::from(nanoseconds / 1000))
+    }
+
+    pub(crate) fn sized(&mut self) -> Option<&'a [u8]> {
         let len = u32::from_le_bytes(self.array()?);
         self.bytes(usize::try_from(len).ok()?)
     }
@@ -136,7 +160,7 @@ impl<'a> Decoder<'a> {
     }
 
     /// Reads a versioned structure and returns its version, its compat version and a decoder for its body.
-    fn versioned(&mut self) -> Option<(u8, u8, Self)> {
+    pub(crate) fn versioned(&mut self) -> Option<(u8, u8, Self)> {
         Some((self.byte()?, self.byte()?, Self(self.sized()?)))
     }
 }
@@ -165,7 +189,7 @@ impl SnapshotEntry {
         self.kind == SnapshotKind::Trashed && !self.is_in_use
     }
 
-    fn decode(raw: &[u8]) -> Option<Self> {
+    pub(crate) fn decode(raw: &[u8]) -> Option<Self> {
         let (_, compatible, mut body) = Decoder(raw).versioned()?;
         let (id, name) = (body.u64()?, body.string()?);
         if compatible < SNAPSHOT_VERSION {
@@ -175,8 +199,7 @@ impl SnapshotEntry {
                 kind: SnapshotKind::Unknown,
                 uses_parent: true,
                 is_in_use: true,
-                has_valid_object_map: false,
-                mirror_peers: Vec::new(),
+                ..Self::default()
             });
         }
         let (_size, protection, flags) = (body.u64()?, body.byte()?, body.u64()?);
@@ -188,14 +211,22 @@ impl SnapshotEntry {
             3 => SnapshotKind::Mirror,
             _ => SnapshotKind::Unknown,
         };
-        let mut mirror_peers = Vec::new();
+        let (mut mirror_peers, mut mirror) = (Vec::new(), None);
         if kind == SnapshotKind::Mirror {
-            let (_state, _complete) = (namespace.byte()?, namespace.byte()?);
+            let (state, complete) = (namespace.byte()?, namespace.byte()?);
             for _ in 0..u32::from_le_bytes(namespace.array()?) {
                 mirror_peers.push(namespace.string()?);
             }
+            let (source_site, source_id) = (namespace.sized()?, namespace.u64()?);
+            // The states are primary, primary and demoted, non-primary, and non-primary and demoted.
+            mirror = Some(MirrorSnapshot {
+                is_primary: state < 2,
+                is_demotion: state % 2 == 1,
+                is_complete: complete != 0,
+                source_id: (state >= 2 && !source_site.is_empty()).then_some(source_id),
+            });
         }
-        let (_timestamp, children) = (body.u64()?, u32::from_le_bytes(body.array()?));
+        let (created_us, children) = (body.time_us()?, u32::from_le_bytes(body.array()?));
         Some(Self {
             id,
             name,
@@ -204,6 +235,8 @@ impl SnapshotEntry {
             is_in_use: protection != 0 || children > 0,
             has_valid_object_map: flags & OBJECT_MAP_INVALID == 0,
             mirror_peers,
+            mirror,
+            created_us,
         })
     }
 }
@@ -271,6 +304,17 @@ impl Pool {
         let op = ReadOp::new().omap_vals_by_keys([KEY]);
         let reply = self.read(&Image::header_object_of(image_id), op).await?;
         Ok(reply.omap.get(KEY).and_then(|raw| Decoder(raw).u64()).unwrap_or(u64::MAX))
+    }
+
+    /// Returns when an image was created at this site, in microseconds since the Unix epoch.
+    ///
+    /// # Errors
+    /// ENOENT for a missing image.
+    pub async fn image_created_us(&self, image_id: &str) -> Result<Option<u64>> {
+        const KEY: &str = "create_timestamp";
+        let reply =
+            self.read(&Image::header_object_of(image_id), ReadOp::new().omap_vals_by_keys([KEY])).await?;
+        Ok(reply.omap.get(KEY).and_then(|raw| Decoder(raw).time_us()))
     }
 
     /// Reads the header of an image and the entry of one snapshot, in one operation.
@@ -377,8 +421,10 @@ mod tests {
     #[test]
     fn snapshot_entry_is_decoded_unless_truncated() {
         let entry = |kind: u32, overlap: &[u8]| {
-            let namespace =
-                versioned(1, &[&kind.to_le_bytes(), &[0, 1, 1, 0, 0, 0], &sized(b"peer"), b"more"]);
+            let namespace = versioned(
+                1,
+                &[&kind.to_le_bytes(), &[3, 0, 1, 0, 0, 0], &sized(b"peer"), &sized(b"site"), &[7; 8]],
+            );
             versioned(8, &[&[0; 8], &sized(b"monday"), &[0; 17], &namespace, &[0; 12], overlap])
         };
         let read = |raw: &[u8]| SnapshotEntry::decode(raw).map(|it| (it.name, it.kind, it.uses_parent));
@@ -387,6 +433,9 @@ mod tests {
         assert_eq!(read(&entry(9, &[0])), Some(("monday".into(), SnapshotKind::Unknown, false)));
         let raw = entry(3, &[0]);
         assert_eq!(SnapshotEntry::decode(&raw).unwrap().mirror_peers, ["peer"]);
+        let source_id = Some(u64::from_le_bytes([7; 8]));
+        let mirror = MirrorSnapshot { is_primary: false, is_demotion: true, is_complete: false, source_id };
+        assert_eq!(SnapshotEntry::decode(&raw).unwrap().mirror, Some(mirror));
         for len in 0..raw.len() {
             assert_eq!(read(&raw[..len]), None, "{len}");
         }

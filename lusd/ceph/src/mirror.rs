@@ -1,5 +1,6 @@
 //! Image mirroring status, as reported by the rbd-mirror daemons of peer sites.
 
+use std::collections::BTreeMap;
 use std::ffi::{CStr, CString, c_char};
 use std::ptr;
 
@@ -23,6 +24,36 @@ const NO_STATUS: sys::rbd_mirror_image_global_status_t = sys::rbd_mirror_image_g
     site_statuses: ptr::null_mut(),
 };
 
+/// The last status description of each other site, and whether its rbd-mirror is running.
+#[derive(Clone, Debug, Default)]
+pub struct PeerReports(Vec<(String, bool)>);
+
+impl PeerReports {
+    fn of(status: &sys::rbd_mirror_image_global_status_t) -> Self {
+        Self(remote_sites(status).map(|site| (text(site.description), site.up)).collect())
+    }
+
+    fn running(&self) -> impl Iterator<Item = &str> {
+        self.0.iter().filter(|(_, is_up)| *is_up).map(|(report, _)| report.as_str())
+    }
+
+    /// Whether `peers` sites show a complete copy, of any age, and no running site lacks one.
+    pub fn show_complete_copies(&self, peers: usize) -> bool {
+        self.0.iter().filter(|(report, _)| report.contains(HAS_COPY)).count() >= peers
+            && self.running().all(|report| report.contains(HAS_COPY))
+    }
+
+    /// Whether a running site is making its first copy, or a resync, with snapshot-based mirroring.
+    pub fn show_full_copy(&self) -> bool {
+        self.running().any(|report| report.contains(IS_REPLAYING) && !report.contains(HAS_COPY))
+    }
+
+    /// Whether the image is primary at a running site.
+    pub fn show_primary(&self) -> bool {
+        self.running().any(|report| report == PRIMARY)
+    }
+}
+
 impl Image {
     /// Takes a mirror snapshot, which makes the peers copy the image's current state.
     ///
@@ -38,23 +69,24 @@ impl Image {
         .await
     }
 
-    /// Whether the last reports of `peers` other sites show a complete copy, of any age, and no running site lacks one.
-    pub async fn has_complete_copies(&self, peers: usize) -> Result<bool> {
-        let sites = self.peer_reports().await?;
-        Ok(sites.iter().filter(|(report, _)| report.contains(HAS_COPY)).count() >= peers
-            && sites.iter().all(|(report, is_up)| report.contains(HAS_COPY) || !is_up))
+    /// Makes the image the primary. With `force`, this waits until no rbd-mirror has the image open, and may roll it back.
+    ///
+    /// # Errors
+    /// EBUSY without `force`, unless the other site's demotion has arrived; EINVAL if the image is the primary.
+    pub async fn promote(&self, force: bool) -> Result<()> {
+        self.call_with_probes("rbd_mirror_image_promote", move |inner| {
+            // SAFETY: the handle is live.
+            let rc = unsafe { sys::rbd_mirror_image_promote(inner.raw(), force) };
+            check("rbd_mirror_image_promote", inner.name(), rc).map(drop)
+        })
+        .await
     }
 
-    /// Whether a running site reports that it is making its first copy, or a resync, with snapshot-based mirroring.
-    pub async fn is_in_full_copy(&self) -> Result<bool> {
-        let sites = self.peer_reports().await?;
-        Ok(sites
-            .iter()
-            .any(|(report, is_up)| *is_up && report.contains(IS_REPLAYING) && !report.contains(HAS_COPY)))
-    }
-
-    /// The last status description of each other site, and whether its rbd-mirror is running.
-    async fn peer_reports(&self) -> Result<Vec<(String, bool)>> {
+    /// Reads what the other sites have last reported about the image.
+    ///
+    /// # Errors
+    /// Any error from librbd.
+    pub async fn peer_reports(&self) -> Result<PeerReports> {
         self.call("rbd_mirror_image_get_global_status", |inner| {
             let mut status = NO_STATUS;
             // SAFETY: the handle is live, and the size passed is that of `status`.
@@ -62,7 +94,7 @@ impl Image {
                 sys::rbd_mirror_image_get_global_status(inner.raw(), &mut status, size_of_val(&status))
             };
             check("rbd_mirror_image_get_global_status", inner.name(), rc)?;
-            let sites = Vec::from_iter(remote_sites(&status).map(|site| (text(site.description), site.up)));
+            let sites = PeerReports::of(&status);
             // SAFETY: librbd filled `status`, and it is freed once.
             unsafe { sys::rbd_mirror_image_global_status_cleanup(&mut status) };
             Ok(sites)
@@ -72,19 +104,18 @@ impl Image {
 }
 
 impl Pool {
-    /// Returns the ids of the images that a running rbd-mirror daemon at another site reports as primary there. Cheap
-    /// if the pool is not mirrored.
+    /// Returns the other sites' reports by image ID. Cheap if the pool is not mirrored.
     ///
     /// # Errors
     /// Any error from librbd.
-    pub async fn images_primary_elsewhere(&self) -> Result<Vec<String>> {
+    pub async fn peer_reports(&self) -> Result<BTreeMap<String, PeerReports>> {
         let (inner, pool) = (self.inner.clone(), self.name().to_owned());
         blocking_in(inner.id(), "rbd_mirror_image_global_status_list", move || {
             let mut mode = sys::RBD_MIRROR_MODE_DISABLED;
             // SAFETY: the ioctx is live and `mode` is a valid out pointer.
             check("rbd_mirror_mode_get", &pool, unsafe { sys::rbd_mirror_mode_get(inner.raw(), &mut mode) })?;
             let (mut found, mut last) =
-                (Vec::new(), (mode != sys::RBD_MIRROR_MODE_DISABLED).then(CString::default));
+                (BTreeMap::new(), (mode != sys::RBD_MIRROR_MODE_DISABLED).then(CString::default));
             while let Some(before) = last {
                 last = page(inner.raw(), &pool, &before, &mut found)?;
             }
@@ -94,9 +125,13 @@ impl Pool {
     }
 }
 
-/// Scans one page of image statuses after the id `last`, and adds the images that are primary at another site to
-/// `found`. Returns the id to continue from, or `None` after the last page.
-fn page(io: sys::rados_ioctx_t, pool: &str, last: &CStr, found: &mut Vec<String>) -> Result<Option<CString>> {
+/// Adds one page of image statuses after the id `last` to `found`. Returns the id to continue from, or `None` after the last page.
+fn page(
+    io: sys::rados_ioctx_t,
+    pool: &str,
+    last: &CStr,
+    found: &mut BTreeMap<String, PeerReports>,
+) -> Result<Option<CString>> {
     let mut ids = [ptr::null_mut::<c_char>(); PAGE];
     let (mut images, mut count) = (vec![NO_STATUS; PAGE], PAGE);
     // SAFETY: the ioctx is live, the id is NUL-terminated, and both arrays hold `PAGE` entries.
@@ -112,11 +147,7 @@ fn page(io: sys::rados_ioctx_t, pool: &str, last: &CStr, found: &mut Vec<String>
     };
     check("rbd_mirror_image_global_status_list", pool, rc)?;
     let count = count.min(PAGE);
-    for (id, image) in ids.iter().zip(&images).take(count) {
-        if remote_sites(image).any(|site| site.up && text(site.description) == PRIMARY) {
-            found.push(text(*id));
-        }
-    }
+    found.extend(ids.iter().zip(&images).take(count).map(|(id, image)| (text(*id), PeerReports::of(image))));
     let next = (count == PAGE).then(|| CString::new(text(ids[PAGE - 1])).unwrap_or_default());
     // SAFETY: librbd filled these entries, and they are freed once.
     unsafe { sys::rbd_mirror_image_global_status_list_cleanup(ids.as_mut_ptr(), images.as_mut_ptr(), count) };

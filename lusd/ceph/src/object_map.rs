@@ -1,5 +1,7 @@
 //! Reads and updates the stored object map of an image.
 
+use std::ops::Range;
+
 use crate::{Errno, Error, Pool, ReadOp, Result, WriteOp};
 
 /// Size of the object map's header, which precedes the states: the header length, the encoding version and length, and
@@ -84,23 +86,66 @@ impl Pool {
         }
     }
 
+    /// Whether the object map of a snapshot lists any object. A missing map lists none.
+    ///
+    /// # Errors
+    /// Any RADOS error; [`Error::Malformed`] for an unknown encoding.
+    pub async fn snapshot_lists_objects(&self, image_id: &str, snapshot_id: u64) -> Result<bool> {
+        let mut lists_any = false;
+        self.scan_map(&format!("rbd_object_map.{image_id}.{snapshot_id:016x}"), u64::MAX, |_| {
+            lists_any = true
+        })
+        .await?;
+        Ok(lists_any)
+    }
+
+    /// Enters the objects that the image's map lists in the map of a snapshot. If there are none to enter and `or_all` is set,
+    /// it enters every object. A map may list objects that do not exist.
+    ///
+    /// # Errors
+    /// Any RADOS error; [`Error::Malformed`] for an unknown encoding.
+    pub async fn extend_snapshot_map(&self, image_id: &str, snapshot_id: u64, or_all: bool) -> Result<()> {
+        let head = format!("rbd_object_map.{image_id}");
+        let map = format!("{head}.{snapshot_id:016x}");
+        let (objects, step) = (self.object_map_len(&map).await?, MAP_CHUNK * STATES_PER_BYTE);
+        let (common, mut runs) = (objects.min(self.object_map_len(&head).await?), Vec::<Range<u64>>::new());
+        for first in (0..common).step_by(step as usize) {
+            let read = || ReadOp::new().read(MAP_HEADER_BYTES + first / STATES_PER_BYTE, MAP_CHUNK as usize);
+            let (wanted, present) =
+                (self.read(&head, read()).await?.data, self.read(&map, read()).await?.data);
+            let missing =
+                Vec::from_iter(wanted.iter().zip(&present).map(|(wanted, present)| wanted & !present));
+            for number in listed(&missing, first).take_while(|number| *number < common) {
+                match runs.last_mut() {
+                    Some(run) if run.end == number && number != first => run.end += 1,
+                    _ => runs.push(number..number + 1),
+                }
+            }
+        }
+        if runs.is_empty() && or_all {
+            runs.extend((0..objects).step_by(step as usize).map(|first| first..objects.min(first + step)));
+        }
+        for run in runs {
+            self.write(&map, mark_changed(run.start, run.end, OBJECT_NONEXISTENT)).await?;
+        }
+        Ok(())
+    }
+
     /// Passes to `found` each of an image's first `objects` objects that its object map marks as existing. A missing map
     /// marks none.
     ///
     /// # Errors
     /// Any RADOS error; [`Error::Malformed`] for an unknown encoding.
-    pub async fn scan_object_map(
-        &self,
-        image_id: &str,
-        objects: u64,
-        mut found: impl FnMut(u64),
-    ) -> Result<()> {
-        let map = format!("rbd_object_map.{image_id}");
+    pub async fn scan_object_map(&self, image_id: &str, objects: u64, found: impl FnMut(u64)) -> Result<()> {
+        self.scan_map(&format!("rbd_object_map.{image_id}"), objects, found).await
+    }
+
+    async fn scan_map(&self, map: &str, objects: u64, mut found: impl FnMut(u64)) -> Result<()> {
         // Checksums follow the states, and an interrupted resize leaves a map of another size than the image.
-        let objects = objects.min(self.object_map_len(&map).await?);
+        let objects = objects.min(self.object_map_len(map).await?);
         for at in (0..objects.div_ceil(STATES_PER_BYTE)).step_by(MAP_CHUNK as usize) {
             let states =
-                self.read(&map, ReadOp::new().read(MAP_HEADER_BYTES + at, MAP_CHUNK as usize)).await?.data;
+                self.read(map, ReadOp::new().read(MAP_HEADER_BYTES + at, MAP_CHUNK as usize)).await?.data;
             listed(&states, at * STATES_PER_BYTE).take_while(|number| *number < objects).for_each(&mut found);
         }
         Ok(())

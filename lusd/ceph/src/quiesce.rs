@@ -24,6 +24,14 @@ const SNAPSHOT_FLUSH_TIMEOUT: Duration = Duration::from_secs(30);
 /// being created.
 const UNQUIESCE_TIMER: Duration = Duration::from_secs(9);
 
+/// How long a snapshot waits for the receiver of its [`SnapshotNotice`].
+const NOTICE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Announces a snapshot that is about to be taken. The snapshot waits briefly until this value is dropped.
+pub struct SnapshotNotice {
+    _until_dropped: mpsc::SyncSender<()>,
+}
+
 /// The argument of the callbacks. It must outlive `rbd_close`.
 ///
 /// The watch is never unregistered. `rbd_quiesce_unwatch` hangs if it is called during a quiesce, because it waits for
@@ -37,6 +45,7 @@ pub(crate) struct QuiesceWatch {
     quiesced: Mutex<Instant>,
     /// Whether the last quiesce has failed.
     refused: tokio::sync::watch::Sender<bool>,
+    notices: Mutex<Option<tokio::sync::mpsc::Sender<SnapshotNotice>>>,
 }
 
 // SAFETY: librbd image handles are thread-safe.
@@ -55,6 +64,7 @@ impl QuiesceWatch {
             handle: OnceLock::new(),
             quiesced: Mutex::new(Instant::now()),
             refused: tokio::sync::watch::Sender::new(false),
+            notices: Mutex::new(None),
         });
         inner.quiesce_watch = Some(watch.clone());
         let (arg, mut handle) = (Arc::as_ptr(&watch).cast_mut().cast(), 0);
@@ -72,6 +82,15 @@ impl QuiesceWatch {
         self.image.get_or_init(|| Arc::downgrade(inner));
     }
 
+    /// Sends a notice. The returned channel closes when the notice has been dropped, or at once if nobody takes it.
+    fn announce(&self) -> mpsc::Receiver<()> {
+        let (sender, dropped) = mpsc::sync_channel(1);
+        if let Some(notices) = &*self.notices.lock().unwrap_or_else(PoisonError::into_inner) {
+            let _ = notices.try_send(SnapshotNotice { _until_dropped: sender });
+        }
+        dropped
+    }
+
     fn locked_image(&self) -> Option<Arc<Inner>> {
         self.image.get()?.upgrade()
     }
@@ -82,6 +101,16 @@ impl Image {
     /// from [`Image::open_with_pool_options`].
     pub fn snapshot_refusals(&self) -> Option<tokio::sync::watch::Receiver<bool>> {
         Some(self.inner.quiesce_watch.as_ref()?.refused.subscribe())
+    }
+
+    /// Announces each later snapshot, whichever client requests it, and closes the receiver of an earlier call. The channel
+    /// is closed unless the handle comes from [`Image::open_with_pool_options`].
+    pub fn snapshot_notices(&self) -> tokio::sync::mpsc::Receiver<SnapshotNotice> {
+        let (sender, notices) = tokio::sync::mpsc::channel(1);
+        if let Some(watch) = &self.inner.quiesce_watch {
+            *watch.notices.lock().unwrap_or_else(PoisonError::into_inner) = Some(sender);
+        }
+        notices
     }
 }
 
@@ -97,7 +126,10 @@ extern "C" fn on_quiesce(arg: *mut c_void) {
         let image = watch.locked_image();
         let result = image.as_ref().map_or(0, |image| {
             image.note_snapshot(true);
-            flush(image)
+            let (begun, notice) = (Instant::now(), watch.announce());
+            let result = flush(image);
+            let _ = notice.recv_timeout(NOTICE_TIMEOUT.saturating_sub(begun.elapsed()));
+            result
         });
         *watch.quiesced.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
         watch.refused.send_replace(result != 0);

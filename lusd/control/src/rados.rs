@@ -185,8 +185,9 @@ pub trait ImageSnapshots: Send + Sync + 'static {
         name: &'a str,
     ) -> Boxed<'a, Result<Option<lusd_safeguards::MirrorWait>, Error>>;
 
-    /// Returns a task that marks the image for a resync if a full copy meets an untrimmed snapshot. It keeps the image open.
-    fn watch_full_copies(&self, _on_failure: Box<dyn Fn(&Error) + Send>) -> Option<Boxed<'static, ()>> {
+    /// Returns a task that stamps the snapshots of a mirrored image, and marks it for a resync if a full copy meets an
+    /// untrimmed snapshot. The task keeps the image open.
+    fn watch_mirror(&self, _on_failure: Box<dyn Fn(&Error) + Send>) -> Option<Boxed<'static, ()>> {
         None
     }
 

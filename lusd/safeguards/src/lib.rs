@@ -3,6 +3,8 @@
 //! - `mirror_guard` delays the removal of a snapshot that rbd-mirror still needs.
 //! - `untrimmed` detects a full copy by rbd-mirror that meets a removed snapshot.
 //! - `resync` marks an image whose copy at another site may be wrong.
+//! - `stamp` sends the time of each mirror snapshot to the other site.
+//! - `promotion` promotes a copy so that its data is from one known moment.
 //! - `direct_copy_up` creates a clone's objects before a flatten or a write could lose them.
 //!
 //! This is policy on top of the bindings in `lusd-ceph`, which do not call it. lusd/rbd/README.md lists the assumptions
@@ -11,10 +13,14 @@
 
 mod direct_copy_up;
 mod mirror_guard;
+mod promotion;
 mod resync;
+mod stamp;
 mod untrimmed;
 
 pub use direct_copy_up::{copy_up_all, copy_up_directly};
 pub use mirror_guard::{MirrorWait, mirror_wait, remove_unless_mirror_needs};
+pub use promotion::{CopyState, DataState, MirroredImage};
 pub use resync::{RESYNC_KEY, ResyncMark, mark_for_resync, resync_mark};
+pub use stamp::{STAMP_KEY, Unprotected, stamp_snapshots, unprotected};
 pub use untrimmed::watch_full_copies;

@@ -123,7 +123,7 @@ pub async fn mirror_wait(image: &Image, pool: &Pool, ids: &[u64]) -> Result<Opti
     if follows_kept_snapshot(&entries, ids) && awaits_resync(pool, image.id()).await? {
         return Ok(Some(MirrorWait::Resync));
     }
-    let have_copies = image.has_complete_copies(peers.linked.len()).await?;
+    let have_copies = image.peer_reports().await?.show_complete_copies(peers.linked.len());
     let is_attached = pool.is_watched_by_mirror(image.id()).await?;
     Ok(Peers { have_copies, is_attached, ..peers }.wait(ids))
 }
@@ -170,10 +170,8 @@ mod tests {
             id,
             name: word.replace("sync", SYNC_POINT_PREFIX),
             kind: if word.starts_with('m') { SnapshotKind::Mirror } else { SnapshotKind::User },
-            uses_parent: false,
-            is_in_use: false,
-            has_valid_object_map: true,
             mirror_peers: word.strip_prefix('m').unwrap_or("").chars().map(String::from).collect(),
+            ..SnapshotEntry::default()
         }));
         let ids = Vec::from_iter(entries.iter().filter(|it| it.name == "X").map(|it| it.id));
         Peers { have_copies, is_attached, ..Peers::of(&entries)? }.wait(&ids)

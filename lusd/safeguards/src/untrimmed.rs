@@ -57,13 +57,17 @@ fn end_of_full_copy(entries: &[SnapshotEntry]) -> Option<u64> {
     entries.iter().flat_map(|it| &it.mirror_peers).filter_map(oldest_of).max()
 }
 
+/// Whether the images of a pool or namespace can be mirrored.
+pub(crate) async fn pool_has_mirroring(pool: &Pool) -> Result<bool> {
+    match pool.read(MIRRORING, ReadOp::new().omap_vals_by_keys([MODE_KEY])).await {
+        Err(error) if error.is_not_found() => Ok(false),
+        reply => Ok(reply?.omap.contains_key(MODE_KEY)),
+    }
+}
+
 /// Records that the snapshot `id` is about to be removed, if that could harm a full copy.
 pub(crate) async fn record_removal(pool: &Pool, image_id: &str, id: u64) -> Result<()> {
-    let may_be_mirrored = match pool.read(MIRRORING, ReadOp::new().omap_vals_by_keys([MODE_KEY])).await {
-        Err(error) if error.is_not_found() => false,
-        reply => reply?.omap.contains_key(MODE_KEY),
-    };
-    if !may_be_mirrored {
+    if !pool_has_mirroring(pool).await? {
         return Ok(());
     }
     let entries = pool.snapshot_entries(image_id).await?;
@@ -231,7 +235,7 @@ async fn watch_until_trimmed(
             return Ok(());
         }
         if end_of_full_copy(&entries).is_some() {
-            removals.is_copying = image.is_in_full_copy().await?;
+            removals.is_copying = image.peer_reports().await?.show_full_copy();
         }
         // An earlier answer would show a new removal as trimmed, or a removal that a copy has waited for as untrimmed.
         let ids = BTreeSet::from_iter(removals.records.keys().copied());
@@ -302,10 +306,8 @@ mod tests {
             } else {
                 lusd_ceph::SnapshotKind::Mirror
             },
-            uses_parent: false,
-            is_in_use: false,
-            has_valid_object_map: true,
             mirror_peers: peers.chars().map(String::from).collect(),
+            ..SnapshotEntry::default()
         }))
     }
 

@@ -111,6 +111,7 @@ CAUSES = (
     Cause("LUS_IMAGE_CHANGED", "not primary", "qa/checks/site", "refuse_copy"),
     Cause("LUS_IMAGE_OPTION", "an image or a pool sets rbd_cache", QUARANTINE, "unsafe_option"),
     Cause("LUS_MIRROR_CLONE", "a clone is mirrored", OPERATIONS, "notes"),
+    Cause("LUS_MIRROR_NO_COPY", "only the first copy has arrived", "qa/checks/site-loss", "prepare"),
     Cause("LUS_MIRROR_RESYNC", "a rollback, a shrink or a flatten", "qa/checks/second-copies", "resync_is_reported"),
     Cause("LUS_MIRROR_RESYNC", "a full copy with an untrimmed snapshot", "qa/checks/second-copies", "first_copy_is_early"),
     Cause("LUS_MIRROR_RESYNC", "the forced removal of a snapshot", "qa/checks/second-copies", "peer_is_down"),

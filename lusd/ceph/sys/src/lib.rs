@@ -19,12 +19,12 @@ pub use ceph::rados::{
     rados_completion_t, rados_conf_get, rados_conf_parse_argv_remainder, rados_conf_parse_env,
     rados_conf_read_file, rados_conf_set, rados_connect, rados_create_read_op, rados_create_write_op,
     rados_create2, rados_get_instance_id, rados_getxattrs_end, rados_getxattrs_next, rados_ioctx_create,
-    rados_ioctx_destroy, rados_ioctx_get_id, rados_ioctx_set_namespace, rados_ioctx_t, rados_list_ctx_t,
-    rados_list_lockers, rados_mon_command, rados_nobjects_list_close, rados_nobjects_list_open,
-    rados_notify_ack, rados_omap_get_end, rados_omap_iter_t, rados_pool_reverse_lookup,
-    rados_read_op_assert_exists, rados_read_op_assert_version, rados_read_op_cmpxattr,
-    rados_read_op_getxattrs, rados_read_op_read, rados_read_op_stat, rados_read_op_t, rados_release_read_op,
-    rados_release_write_op, rados_shutdown, rados_t, rados_unwatch2, rados_version,
+    rados_ioctx_destroy, rados_ioctx_get_id, rados_ioctx_selfmanaged_snap_create, rados_ioctx_set_namespace,
+    rados_ioctx_t, rados_list_ctx_t, rados_list_lockers, rados_mon_command, rados_nobjects_list_close,
+    rados_nobjects_list_open, rados_notify_ack, rados_omap_get_end, rados_omap_iter_t,
+    rados_pool_reverse_lookup, rados_read_op_assert_exists, rados_read_op_assert_version,
+    rados_read_op_cmpxattr, rados_read_op_getxattrs, rados_read_op_read, rados_read_op_stat, rados_read_op_t,
+    rados_release_read_op, rados_release_write_op, rados_shutdown, rados_t, rados_unwatch2, rados_version,
     rados_wait_for_latest_osdmap, rados_watch_check, rados_watch_flush, rados_watchcb2_t, rados_watcherrcb_t,
     rados_write_op_assert_exists, rados_write_op_assert_version, rados_write_op_cmpxattr,
     rados_write_op_create, rados_write_op_exec, rados_write_op_omap_clear, rados_write_op_remove,
@@ -486,6 +486,7 @@ unsafe extern "C" {
         images: *mut rbd_mirror_image_global_status_t,
         len: size_t,
     );
+    pub fn rbd_mirror_image_promote(image: rbd_image_t, force: bool) -> c_int;
     pub fn rbd_mirror_mode_get(io_ctx: rados_ioctx_t, mirror_mode: *mut rbd_mirror_mode_t) -> c_int;
     pub fn rbd_open(
         io: rados_ioctx_t,

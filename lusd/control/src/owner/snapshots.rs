@@ -160,9 +160,7 @@ impl SnapshotWorker {
         if let Some(refusals) = steps.image.refusals() {
             task.spawn(report_refusals(service.clone(), unit.id, refusals));
         }
-        if let Some(watch) =
-            steps.image.watch_full_copies(Box::new(report_unchecked(service.clone(), unit.id)))
-        {
+        if let Some(watch) = steps.image.watch_mirror(Box::new(report_unchecked(service.clone(), unit.id))) {
             task.spawn(lusd_common::crash_context::inherit(watch.in_current_span()));
         }
         task.spawn(lusd_common::crash_context::inherit(steps.run(lock.clone()).in_current_span()));

@@ -1,7 +1,9 @@
 //! Implements the traits of [`rados`](crate::rados) with librados and librbd.
 
 use super::ImageSnapshots;
-use lusd_safeguards::{MirrorWait, mirror_wait, remove_unless_mirror_needs, watch_full_copies};
+use lusd_safeguards::{
+    MirrorWait, mirror_wait, remove_unless_mirror_needs, stamp_snapshots, watch_full_copies,
+};
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -40,6 +42,8 @@ pub struct Ceph {
     pub options: ClusterOptions,
     /// The daemon's native reads.
     pub native: Arc<lusd_native::Service>,
+    /// The daemon's limit on large writes.
+    pub large_writes: Arc<lusd_rbd::LargeWrites>,
     /// The daemon's health checks, which report full pools.
     pub health_checks: Arc<HealthChecks>,
     /// How long writes wait in a full pool, for those health checks.
@@ -50,7 +54,7 @@ impl Rados for Ceph {
     fn connect(&self) -> Boxed<'_, Result<DataClient, ClientError>> {
         Box::pin(async {
             let cluster = Cluster::connect(self.options.clone()).await?;
-            let native = NativeClient::new(self.native.clone(), &cluster);
+            let native = NativeClient::new(self.native.clone(), self.large_writes.clone(), &cluster);
             let spaces = PoolSpaces::new(self.health_checks.clone(), self.full_pool_wait.clone());
             Ok(wrap(cluster, Some(native), spaces)?)
         })
@@ -365,7 +369,8 @@ impl ImageSnapshots for CephSnapshots {
     }
 
     fn is_fixed_once_listed(&self) -> bool {
-        lusd_ceph::snapshots_exclude_blocked_writes()
+        // A journal's replay puts every write into a snapshot that precedes the journal's record of the snapshot's end.
+        lusd_ceph::snapshots_exclude_blocked_writes() && !self.space.is_journaled()
     }
 
     fn is_listed<'a>(&'a self, name: &'a str) -> Boxed<'a, Result<bool, Error>> {
@@ -418,9 +423,11 @@ impl ImageSnapshots for CephSnapshots {
         })
     }
 
-    fn watch_full_copies(&self, on_failure: Box<dyn Fn(&Error) + Send>) -> Option<Boxed<'static, ()>> {
+    fn watch_mirror(&self, on_failure: Box<dyn Fn(&Error) + Send>) -> Option<Boxed<'static, ()>> {
         let (image, pool) = (self.image.clone(), self.pool.clone());
-        Some(Box::pin(async move { watch_full_copies(&image, &pool, on_failure).await }))
+        Some(Box::pin(async move {
+            tokio::join!(watch_full_copies(&image, &pool, on_failure), stamp_snapshots(&image, &pool));
+        }))
     }
 
     fn refusals(&self) -> Option<tokio::sync::watch::Receiver<bool>> {

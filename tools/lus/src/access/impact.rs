@@ -117,7 +117,7 @@ impl<'a> Scope<'a> {
                 | HostCommand::Auth(HostAuth::Set { .. } | HostAuth::Rm { .. } | HostAuth::Ls { .. })
                 | HostCommand::Tls(HostTls::Ls { .. }),
             )
-            | Command::Map(MapCommand::Backup(_) | MapCommand::Enable(_))
+            | Command::Map(MapCommand::Backup(_) | MapCommand::Promote(_) | MapCommand::Enable(_))
             | Command::Init
             | Command::Status(_)
             | Command::Health(_)

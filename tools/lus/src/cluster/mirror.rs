@@ -1,12 +1,13 @@
-//! Inspects mirrored LUs for `lus health`: finds images that are primary at two sites, and copies that may be wrong.
+//! Inspects mirrored LUs for `lus health`: finds images that are primary at two sites, and copies that are missing
+//! or may be wrong.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use lus_map::health::Resync;
+use lus_map::health::{MissingCopy, Resync};
 use lus_map::{Backend, Lu, LuId, LusMap};
-use lusd_ceph::{Cluster, Features, ImageHeader};
-use lusd_safeguards::{RESYNC_KEY, resync_mark};
+use lusd_ceph::{Cluster, Features, ImageHeader, PeerReports, SnapshotEntry};
+use lusd_safeguards::{RESYNC_KEY, STAMP_KEY, Unprotected, resync_mark, unprotected};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 
@@ -26,6 +27,7 @@ pub(crate) struct Findings {
     /// 61891).
     pub(crate) mirrored_clones: Vec<LuId>,
     pub(crate) resyncs: Vec<Resync>,
+    pub(crate) unprotected: Vec<(LuId, MissingCopy)>,
 }
 
 /// Inspects the mirrored LUs. Pools that cannot be queried are skipped.
@@ -40,13 +42,21 @@ pub(crate) async fn inspect(session: &Session, map: &LusMap) -> Findings {
     for units in pools.into_values() {
         let cluster = session.cluster.clone();
         tasks.spawn(async move {
-            tokio::join!(primary_twice(&cluster, &units), mirrored_images(&cluster, &units))
+            tokio::join!(peer_reports(&cluster, &units), mirrored_images(&cluster, &units))
         });
     }
     let mut found = Findings::default();
-    for (twice, images) in tasks.join_all().await {
-        found.primary_twice.extend(twice.unwrap_or_default());
-        for MirroredImage { lu, image_id, global_id, header } in images.unwrap_or_default() {
+    for (reports, images) in tasks.join_all().await {
+        let (mut reports, twice) = reports.unwrap_or_default();
+        found.primary_twice.extend(twice);
+        for MirroredImage { lu, image_id, global_id, header, entries } in images.unwrap_or_default() {
+            let why =
+                unprotected(&image_id, &header, &entries, &reports.remove(&image_id).unwrap_or_default());
+            found.unprotected.extend(why.map(|why| match why {
+                Unprotected::NoPeer => (lu, MissingCopy::NoPeer),
+                Unprotected::FullCopy => (lu, MissingCopy::FullCopy),
+                Unprotected::OneTransfer => (lu, MissingCopy::OneTransfer),
+            }));
             if header.head_parent().is_some() && !header.features.contains(Features::NON_PRIMARY) {
                 found.mirrored_clones.push(lu);
             }
@@ -67,6 +77,7 @@ struct MirroredImage {
     image_id: String,
     global_id: String,
     header: ImageHeader,
+    entries: Vec<SnapshotEntry>,
 }
 
 /// Reads the headers of the mirrored images among `units`, which must share one pool.
@@ -87,30 +98,42 @@ async fn mirrored_images(cluster: &Cluster, units: &[Lu]) -> Option<Vec<Mirrored
             break;
         }
         reads.spawn(async move {
-            let header = timeout_at(until, pool.image_header(&image_id, &[RESYNC_KEY])).await.ok()?.ok()?;
-            Some(MirroredImage { lu, image_id, global_id, header })
+            let read = async {
+                tokio::join!(
+                    pool.image_header(&image_id, &[RESYNC_KEY, STAMP_KEY]),
+                    pool.snapshot_entries(&image_id)
+                )
+            };
+            let (header, entries) = timeout_at(until, read).await.ok()?;
+            Some(MirroredImage {
+                lu,
+                image_id,
+                global_id,
+                header: header.ok()?,
+                entries: entries.unwrap_or_default(),
+            })
         });
     }
     found.extend(reads.join_all().await.into_iter().flatten());
     Some(found)
 }
 
-/// Returns the LUs in `units` whose image is also primary at another site. The LUs must share
-/// one pool. The result may be incomplete after a timeout.
-async fn primary_twice(cluster: &Cluster, units: &[Lu]) -> Option<Vec<LuId>> {
+/// Returns the other sites' reports by image ID, and the LUs in `units` whose image is also primary at another site. The LUs
+/// must share one pool. The result may be incomplete after a timeout.
+async fn peer_reports(cluster: &Cluster, units: &[Lu]) -> Option<(BTreeMap<String, PeerReports>, Vec<LuId>)> {
     let lu = units.first()?;
     let Backend::Rbd { image, .. } = &lu.backend else { return None };
     let until = Instant::now() + POOL_TIMEOUT;
     let pool = timeout_at(until, image::pool_of(cluster, lu, image)).await.ok()?.ok()?;
-    let elsewhere = timeout_at(until, pool.images_primary_elsewhere()).await.ok()?.ok()?;
+    let reports = timeout_at(until, pool.peer_reports()).await.ok()?.ok()?;
     let mut found = Vec::new();
     for lu in units {
         if let Backend::Rbd { image_id, .. } = &lu.backend
-            && elsewhere.contains(image_id)
+            && reports.get(image_id).is_some_and(PeerReports::show_primary)
             && let Ok(Ok(false)) = timeout_at(until, image::is_non_primary(&pool, image_id)).await
         {
             found.push(lu.id);
         }
     }
-    Some(found)
+    Some((reports, found))
 }

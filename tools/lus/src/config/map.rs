@@ -1,31 +1,37 @@
 //! `lus map`: backs up and restores the LUS map.
 
 mod access;
+mod arrival;
+mod copies;
+mod enable;
 mod file;
+mod images;
 pub(crate) mod lost;
 mod mirror_ids;
+mod promote;
 mod secrets;
 
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use lus_map::backup::{Backup, RestoreDestination};
-use lus_map::change::lu::FoundImage;
 use lus_map::change::restore::conflicts;
-use lus_map::{Backend, Epoch, ImageSpec, Iqn, Lu, LusMap, SnapshotScope, change, command};
+use lus_map::{Epoch, Iqn, Lu, LusMap, SnapshotScope, command};
 use lus_map_store::StoreError;
-use lusd_ceph::{Errno, MirrorState};
+use lusd_ceph::Errno;
 use uuid::Uuid;
 
+use self::enable::EnableArgs;
+use self::images::resolve_images;
+use self::promote::PromoteArgs;
 use self::secrets::SecretsRestore;
 use crate::cli::confirm::{Confirmation, Findings, Risk};
 use crate::cli::container;
 use crate::cli::error::{Failure, Result};
-use crate::cli::options::{Really, reject_dash};
+use crate::cli::options::reject_dash;
 use crate::cli::output::{Reply, count, first_few, print_stderr};
+use crate::cluster::protection;
 use crate::cluster::session::Session;
-use crate::cluster::{image, protection};
-use crate::lu::found_in;
 
 const BACKUP_EXAMPLES: &str = "\
 Examples:
@@ -54,23 +60,8 @@ out. The restore is refused while an operation (see lus lu op ls) is running on 
 On another cluster, nothing is served until you run lus map enable. A host that saw the disks \
 of both clusters would treat them as two paths to one disk and corrupt their data.";
 
-const ENABLE_EXAMPLES: &str = "\
-Examples:
-    lus map enable
-
-First make sure that no host can still see the disks of the original cluster, \
-because the restored disks have the same WWNs and UUIDs. Hosts must also drop the writes that they have queued: iSCSI hosts \
-remove their multipath maps and log out, and NVMe hosts run nvme disconnect. See doc/site.md.
-
-Each disk is served from the image with the same name in this cluster, \
-unless its mirror ID shows that it is another image than in the backup.";
-
 /// The reason why a backup cannot go through a standard stream.
 const TWO_FILES: &str = "a backup consists of FILE and FILE.secrets";
-
-/// After a restore on another cluster, `lus map enable` stores each LU's new RBD image id. This is the number of LUs
-/// updated per map change.
-const IMAGES_PER_CHANGE: usize = 1000;
 
 /// Subcommands of `lus map`.
 #[derive(Debug, Subcommand)]
@@ -79,6 +70,8 @@ pub(crate) enum MapCommand {
     Backup(BackupArgs),
     /// Restore the LUS map from a backup
     Restore(RestoreArgs),
+    /// Make the mirrored images of the disks primary at this site, and show the time of their data
+    Promote(PromoteArgs),
     /// Start serving the disks of a LUS map that was restored from another cluster's backup
     Enable(EnableArgs),
 }
@@ -106,14 +99,6 @@ pub(crate) struct RestoreArgs {
     confirmation: Confirmation,
 }
 
-/// Arguments of `lus map enable`.
-#[derive(Debug, Args)]
-#[command(after_long_help = ENABLE_EXAMPLES)]
-pub(crate) struct EnableArgs {
-    #[command(flatten)]
-    really: Really,
-}
-
 impl MapCommand {
     /// Runs the subcommand.
     ///
@@ -123,6 +108,7 @@ impl MapCommand {
         match self {
             Self::Backup(args) => args.run(session).await,
             Self::Restore(args) => args.run(session).await,
+            Self::Promote(args) => args.run(session).await,
             Self::Enable(args) => args.run(session).await,
         }
     }
@@ -399,88 +385,6 @@ fn overwrite_error(map: &LusMap, backup: &LusMap) -> Failure {
     )
 }
 
-/// The result of looking up the RBD images of a restored map's LUs by name in this cluster.
-#[derive(Default)]
-struct Images {
-    found: Vec<FoundImage>,
-    missing: Vec<String>,
-    /// Names that another image has taken since the backup. Their LUs are not in `found`.
-    replaced: Vec<String>,
-    /// Names of the found images that are non-primary RBD mirror copies.
-    copies: Vec<String>,
-}
-
-impl Images {
-    fn describe_replaced(&self) -> String {
-        format!(
-            "these images have other mirror IDs than in the backup, so they may hold other disks' data: {}",
-            self.replaced.join(", ")
-        )
-    }
-
-    /// The reasons why some LUs could not be served.
-    fn obstacles(&self) -> Vec<Failure> {
-        let replaced = self.describe_replaced() + "; restore a newer backup, or undo the renames";
-        let missing = format!(
-            "there is no image {}; copy {} to this cluster first",
-            self.missing.join(", "),
-            if self.missing.len() == 1 { "it" } else { "them" },
-        );
-        let copies = format!(
-            "these images are non-primary mirror copies: {}; first run rbd mirror pool promote POOL",
-            self.copies.join(", "),
-        );
-        [
-            (&self.replaced, Errno::EPERM, replaced),
-            (&self.missing, Errno::ENOENT, missing),
-            (&self.copies, Errno::EROFS, copies),
-        ]
-        .into_iter()
-        .filter(|(names, ..)| !names.is_empty())
-        .map(|(_, errno, why)| Failure::new(errno, why))
-        .collect()
-    }
-}
-
-async fn resolve_images(session: &Session, map: &LusMap) -> Result<Images> {
-    let (mut images, mut local) = (Images::default(), mirror_ids::LocalIds::default());
-    let recorded = mirror_ids::load(session, map).await?;
-    for (lu, spec) in named(map) {
-        let found = async {
-            let pool = image::pool(&session.cluster, spec).await?;
-            let open = image::open_read_only(&pool, spec).await?;
-            let found = found_in(&pool, lu, spec.clone(), open.id().to_owned());
-            let mirror = open.mirror_state().await;
-            open.close().await?;
-            if let Some(wanted) = recorded.get(&lu.id.to_string())
-                && local.is_other_image(&pool, &found.image_id, wanted).await?
-            {
-                return Ok(None);
-            }
-            Ok::<_, Failure>(Some((found, mirror? == MirrorState::NonPrimary)))
-        };
-        match found.await {
-            Ok(None) => images.replaced.push(spec.to_string()),
-            Ok(Some((found, copy))) => {
-                images.found.push(found);
-                images.copies.extend(copy.then(|| spec.to_string()));
-            }
-            Err(failure) if failure.errno == Errno::ENOENT => images.missing.push(spec.to_string()),
-            Err(failure) => return Err(failure),
-        }
-    }
-    Ok(images)
-}
-
-/// The RBD-backed LUs whose images can be looked up by name. Trashed LUs are skipped, because another image may have
-/// taken the name.
-fn named(map: &LusMap) -> impl Iterator<Item = (&Lu, &ImageSpec)> {
-    map.lus().filter(|lu| lu.trashed.is_none()).filter_map(|lu| match &lu.backend {
-        Backend::Rbd { image, .. } => Some((lu, image)),
-        Backend::Ram { .. } | Backend::Null { .. } => None,
-    })
-}
-
 /// The steps that keep a host's queued writes for the original cluster away from this one's copies, for each protocol in use.
 fn host_steps(map: &LusMap) -> impl Iterator<Item = String> {
     let steps = [
@@ -493,29 +397,10 @@ fn host_steps(map: &LusMap) -> impl Iterator<Item = String> {
     })
 }
 
-impl EnableArgs {
-    async fn run(&self, session: &Session) -> Result<Reply> {
-        let map = session.map().await?;
-        if map.meta().is_enabled() {
-            return Ok(Reply::done("the map is enabled"));
-        }
-        let images = resolve_images(session, &map).await?;
-        if !self.really.yes {
-            Failure::all(images.obstacles(), "; or pass --yes-i-really-mean-it to serve the others")?;
-        }
-        for some in images.found.chunks(IMAGES_PER_CHANGE) {
-            session.change(|map, origin| change::enable::identify(map, origin, some)).await?;
-        }
-        let reply = session.change(change::enable::enable).await?.into_reply();
-        let reply = host_steps(&map).fold(reply, Reply::note);
-        let advice =
-            "; they are not served until you name their images: lus lu reacquire LU --image POOL/IMAGE";
-        Ok(if images.replaced.is_empty() { reply } else { reply.note(images.describe_replaced() + advice) })
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use lus_map::change;
+
     use super::*;
     use crate::testing::{empty, then, with_lu};
 
@@ -533,23 +418,5 @@ mod tests {
             message.contains("would be lost, with rbd/2, ") && message.contains(" and 2 more; the backup"),
             "{message}"
         );
-    }
-
-    #[test]
-    fn image_of_a_trashed_lu_is_not_looked_up_by_name() {
-        let map = with_lu(&with_lu(&empty(), 1), 2);
-        let one = "rbd/1".parse().unwrap();
-        let map = then(&map, |map, origin| change::lu::trash(map, origin, &one, false));
-        let found: Vec<String> = named(&map).map(|(_, image)| image.to_string()).collect();
-        assert_eq!(found, ["rbd/2"]);
-    }
-
-    #[test]
-    fn refusal_of_enable_names_everything_that_the_flag_confirms() {
-        let [replaced, missing, copies] = ["rbd/a", "rbd/b", "rbd/c"].map(|name| vec![name.to_owned()]);
-        let refusal = Failure::all(Images { found: Vec::new(), missing, replaced, copies }.obstacles(), "")
-            .unwrap_err();
-        assert_eq!(refusal.errno, Errno::EPERM);
-        assert!(["rbd/a", "rbd/b", "rbd/c"].iter().all(|name| refusal.message.contains(name)), "{refusal}");
     }
 }

@@ -274,7 +274,7 @@ mod tests {
         let found = |copy| checks(&map, &[of(copy)], Observations::default(), later());
         assert_eq!(codes(&found(false)), ["LUS_FOREIGN_HOLDER"]);
         assert_eq!(codes(&found(true)), ["LUS_IMAGE_CHANGED"]);
-        assert!(found(true)[0].to_string().ends_with("rbd mirror image promote rbd/1"), "{:?}", found(true));
+        assert!(found(true)[0].to_string().ends_with("lus map promote rbd/1"), "{:?}", found(true));
     }
 
     #[test]

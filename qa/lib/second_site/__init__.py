@@ -1,0 +1,1 @@
+"""Two clusters that mirror images to each other, for the checks of doc/site.md."""

@@ -1,0 +1,68 @@
+//! Reads and lists the state of the disks' mirrored images, for `lus map promote` and `lus map enable`.
+
+use lus_map::change::lu::FoundImage;
+use lus_map::{ImageSpec, Timestamp};
+use lusd_ceph::Pool;
+use lusd_safeguards::{CopyState, DataState, MirroredImage};
+use serde_json::json;
+
+use crate::cli::error::Result;
+use crate::cli::output::Reply;
+use crate::cli::table::{Align, table};
+use crate::cluster::image;
+use crate::cluster::session::Session;
+use crate::config::progress::Progress;
+
+/// A disk with a mirrored image.
+pub(super) struct MirroredDisk {
+    pub(super) name: ImageSpec,
+    pub(super) pool: Pool,
+    pub(super) image_id: String,
+    pub(super) image: MirroredImage,
+}
+
+/// Reads the mirrored ones among `images`, in the order of their names.
+pub(super) async fn inspect(session: &Session, images: &[FoundImage]) -> Result<Vec<MirroredDisk>> {
+    let mut disks = Vec::new();
+    let mut progress = Progress::new("checking disks", images.len());
+    for found in images {
+        let pool = image::pool_by_id_or_name(&session.cluster, Some(found.pool_id), &found.image).await?;
+        if let Some(image) = MirroredImage::read(&pool, &found.image_id).await? {
+            disks.push(MirroredDisk {
+                name: found.image.clone(),
+                pool,
+                image_id: found.image_id.clone(),
+                image,
+            });
+        }
+        progress.advance(1);
+    }
+    disks.sort_by_cached_key(|disk| disk.name.to_string());
+    Ok(disks)
+}
+
+/// Shows each disk's role, and the state and time of its data. For a copy, that is the data after its promotion.
+pub(super) fn listing(disks: &[MirroredDisk]) -> Reply {
+    let (mut rows, mut list) = (Vec::new(), Vec::new());
+    for disk in disks {
+        let (is_primary, data) = match disk.image.state() {
+            CopyState::Incomplete => (false, None),
+            CopyState::Copy { data, .. } => (false, Some(data)),
+            CopyState::Primary { data, .. } => (true, Some(data)),
+        };
+        let (state, time) =
+            (data.map_or("none", DataState::name), data.and_then(DataState::time_us).map(Timestamp));
+        let until = match (data, time) {
+            (_, Some(time)) => time.to_string(),
+            (Some(DataState::Complete), _) => "the demotion".to_owned(),
+            (None | Some(DataState::Mixed), _) => "-".to_owned(),
+            (Some(_), None) if disk.image.has_journal() => "the last journal entry that arrived".to_owned(),
+            (Some(_), None) => "unknown".to_owned(),
+        };
+        let role = if is_primary { "primary" } else { "copy" };
+        rows.push(vec![disk.name.to_string(), role.to_owned(), state.to_owned(), until]);
+        list.push(json!({"name": disk.name.to_string(), "primary": is_primary, "data": state, "time": time}));
+    }
+    let columns = ["NAME", "ROLE", "DATA", "HAS ALL WRITES UNTIL"].map(|heading| (heading, Align::Left));
+    Reply::data(table(&columns, rows), json!({"disks": list}))
+}

@@ -1,0 +1,212 @@
+//! `lus map promote`: makes the mirrored images of the disks primary at this site.
+
+use std::time::Duration;
+
+use clap::Args;
+use lus_map::change::lu::FoundImage;
+use lus_map::{Backend, LuName, LusMap, Refusal, command};
+use lusd_ceph::Errno;
+use lusd_safeguards::{CopyState, DataState, MirroredImage};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
+
+use super::copies::{self, MirroredDisk};
+use super::images::resolve_images;
+use crate::cli::error::{Failure, Result};
+use crate::cli::options::Really;
+use crate::cli::output::{Reply, count, first_few, print_stderr};
+use crate::cluster::image;
+use crate::cluster::session::Session;
+use crate::config::progress::Progress;
+use crate::lu::found_in;
+
+const EXAMPLES: &str = "\
+Examples:
+    lus map promote --dry-run            show how old the copies are
+    lus map promote                      after the other site has demoted its images
+    lus map promote --force              after the loss of the other site
+
+Run this after lus map restore, and before lus map enable. For --force, first kill this site's rbd-mirror. An unfinished \
+transfer is then rolled back, so each disk is as it was at the time shown, as after a power failure. You can interrupt and \
+repeat the command, unlike rbd mirror pool promote --force.
+
+The column DATA says what the disk contains after the promotion:
+    complete             every write, because the other site has demoted its image
+    consistent           the data of one moment
+    likely-consistent    the same, unless rbd-mirror was restarted during the last transfer
+    mixed                the data of two moments, because no earlier state exists
+    outdated             this site's own old data, because no transfer was completed after its demotion
+    none                 nothing usable, because the first copy or a resync has not ended
+    unknown              any of these, because another tool has promoted the image, or the copy of a journal is empty
+
+A copy that is neither complete nor consistent is promoted only with --yes-i-really-mean-it. See doc/site.md.";
+
+/// How long the command waits for rbd-mirror to close an image. The OSDs drop the watch of a killed client after 30 s.
+const MIRROR_TIMEOUT: Duration = Duration::from_secs(45);
+const MIRROR_POLL: Duration = Duration::from_secs(1);
+/// The number of images that are promoted at a time. librbd rolls back ten objects of each at a time.
+const CONCURRENCY: usize = 8;
+
+/// Arguments of `lus map promote`.
+#[derive(Debug, Args)]
+#[command(after_long_help = EXAMPLES)]
+pub(crate) struct PromoteArgs {
+    /// Only these disks (default: all)
+    #[arg(value_name = "LU")]
+    lus: Vec<LuName>,
+    /// Promote copies whose primary was not demoted, because its site is lost
+    #[arg(long)]
+    force: bool,
+    /// Show what the disks would contain, and change nothing
+    #[arg(long)]
+    dry_run: bool,
+    #[command(flatten)]
+    really: Really,
+}
+
+impl PromoteArgs {
+    pub(super) async fn run(&self, session: &Session) -> Result<Reply> {
+        let map = session.map().await?;
+        let (images, notes) = self.images(session, &map).await?;
+        let mut disks = copies::inspect(session, &images).await?;
+        let mut failures = Vec::new();
+        if !self.dry_run {
+            if self.force {
+                await_mirror_end(&disks).await?;
+            }
+            failures = self.promote_all(disks).await;
+            disks = copies::inspect(session, &images).await?;
+        }
+        let unmirrored = images.len() - disks.len();
+        let mut reply = notes.into_iter().fold(copies::listing(&disks), Reply::note);
+        if unmirrored > 0 {
+            reply = reply.note(format!("not mirrored: {}", count(unmirrored, "disk")));
+        }
+        Ok(match failures.first() {
+            None => reply,
+            Some(first) => {
+                let lines = Vec::from_iter(failures.iter().map(|failure| failure.message.as_str()));
+                reply.with_failure(Failure::new(first.errno, lines.join("\n")))
+            }
+        })
+    }
+
+    /// Returns the images of the selected disks, and notes on the disks that have none here.
+    async fn images(&self, session: &Session, map: &LusMap) -> Result<(Vec<FoundImage>, Vec<String>)> {
+        let mut selected = Vec::new();
+        for name in &self.lus {
+            let lu = map.lu_by_current_name(name);
+            selected
+                .push(lu.ok_or_else(|| Failure::not_found(Refusal::NoSuchLu(name.clone()).to_string()))?.id);
+        }
+        let (mut found, mut notes) = (Vec::new(), Vec::new());
+        if map.meta().is_enabled() {
+            for lu in map
+                .lus()
+                .filter(|lu| lu.trashed.is_none() && (selected.is_empty() || selected.contains(&lu.id)))
+            {
+                let Backend::Rbd { image: spec, image_id } = &lu.backend else { continue };
+                let pool = image::pool_of(&session.cluster, lu, spec).await?;
+                found.push(found_in(&pool, lu, spec.clone(), image_id.clone()));
+            }
+        } else {
+            let images = resolve_images(session, map).await?;
+            notes.extend(images.missing.iter().map(|name| format!("there is no image {name} here")));
+            notes.extend((!images.replaced.is_empty()).then(|| images.describe_replaced()));
+            found = images.found;
+            found.retain(|image| selected.is_empty() || selected.contains(&image.lu));
+        }
+        Ok((found, notes))
+    }
+
+    /// Returns the failures. One disk does not keep the others from being promoted.
+    async fn promote_all(&self, disks: Vec<MirroredDisk>) -> Vec<Failure> {
+        let mut progress = Progress::new("promoting disks", disks.len());
+        let (mut running, mut failures) = (JoinSet::new(), Vec::new());
+        let mut waiting = disks.into_iter();
+        loop {
+            for disk in waiting.by_ref().take(CONCURRENCY - running.len()) {
+                running.spawn(promote(disk, self.force, self.really.yes));
+            }
+            let Some(ended) = running.join_next().await else { break };
+            failures.extend(ended.expect("a promotion does not panic").err());
+            progress.advance(1);
+        }
+        failures.sort_by(|one: &Failure, other| one.message.cmp(&other.message));
+        failures
+    }
+}
+
+/// Waits until no rbd-mirror has one of the copies open that need a forced promotion.
+async fn await_mirror_end(disks: &[MirroredDisk]) -> Result<()> {
+    let needs_force =
+        |disk: &&MirroredDisk| matches!(disk.image.state(), CopyState::Copy { may_need_force: true, .. });
+    let mut watched = Vec::from_iter(disks.iter().filter(needs_force));
+    let (deadline, mut has_waited) = (Instant::now() + MIRROR_TIMEOUT, false);
+    while let Some(disk) = watched.last() {
+        if !disk.pool.is_watched_by_mirror(&disk.image_id).await? {
+            watched.pop();
+            continue;
+        }
+        if Instant::now() >= deadline {
+            let why = format!(
+                "rbd-mirror still has these images open: {}; nothing was changed; kill each rbd-mirror of this site, and keep \
+                 it stopped: systemctl stop --no-block 'ceph-rbd-mirror@*'; systemctl kill --signal=KILL 'ceph-rbd-mirror@*'",
+                first_few(watched.iter().map(|disk| disk.name.to_string()))
+            );
+            return Err(Failure::new(Errno::EBUSY, why));
+        }
+        if !std::mem::replace(&mut has_waited, true) {
+            print_stderr(format_args!(
+                "waiting up to {MIRROR_TIMEOUT:?} until Ceph notices that rbd-mirror has ended"
+            ));
+        }
+        sleep(MIRROR_POLL).await;
+    }
+    Ok(())
+}
+
+async fn promote(disk: MirroredDisk, force: bool, is_confirmed: bool) -> Result<()> {
+    let name = &disk.name;
+    let refuse = |errno, why: &str| Err(Failure::new(errno, format!("{name}: {why}")));
+    let failed =
+        |error: lusd_ceph::Error| Failure::new(error.errno(), format!("{name}: {error}; repeat the command"));
+    let not_demoted = "the other site's demotion has not arrived; repeat the command when it has, or pass --force if that site is lost";
+    // A transfer may have ended since the disk was read.
+    let Some(image) = MirroredImage::read(&disk.pool, &disk.image_id).await.map_err(failed)? else {
+        return Ok(());
+    };
+    match image.state() {
+        CopyState::Incomplete => return refuse(Errno::ENODATA, "its first copy or a resync has not ended"),
+        // Only librbd can tell whether a journal has its demotion.
+        CopyState::Copy { may_need_force: true, .. } if !force && !image.has_journal() => {
+            return refuse(Errno::EBUSY, not_demoted);
+        }
+        CopyState::Copy { data, .. } if !data.is_certain() && !is_confirmed => {
+            let doubt = match data {
+                DataState::Likely(_) => {
+                    "the site was lost in the transfer after a full copy, and the disk is consistent only if \
+                                         rbd-mirror was not restarted during that transfer"
+                }
+                DataState::Mixed => {
+                    "the site was lost in the transfer after a full copy, and the disk mixes two points in time"
+                }
+                DataState::Outdated => {
+                    "it has none of the writes that the other site has taken since this one was demoted"
+                }
+                _ => "the copy is empty, so its full copy may not have begun",
+            };
+            let again = command!("lus map promote {}", name) + if force { " --force" } else { "" };
+            return refuse(Errno::EPERM, &format!("{doubt}; to accept that: {again} --yes-i-really-mean-it"));
+        }
+        CopyState::Copy { .. } | CopyState::Primary { .. } => {}
+    }
+    match image.promote(force).await {
+        Err(error) if error.errno() == Errno::EBUSY && !force => refuse(Errno::EBUSY, not_demoted),
+        Err(error) if error.errno() == Errno::EBUSY => refuse(
+            Errno::EBUSY,
+            &format!("another client has the image open; see: {}", command!("rbd status {}", name)),
+        ),
+        promoted => promoted.map_err(failed),
+    }
+}
