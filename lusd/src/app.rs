@@ -356,7 +356,12 @@ async fn register(
         data_path.set_secrets(secrets);
     })
     .await?;
-    let native = lusd_native::Service::new(config.native_reads, config.shards, process::native_sockets_max());
+    let native = lusd_native::Service::new(
+        config.native_reads,
+        config.shards,
+        config.data_clients,
+        process::native_sockets_max(),
+    );
     native.set_paths(config.native_paths());
     // Each tick pings the watch of every open image. Unlike the map's watch, those last for 30 s by default.
     let options =
@@ -364,6 +369,7 @@ async fn register(
     let rados: Arc<dyn Rados> = Arc::new(Ceph {
         options,
         native: native.clone(),
+        large_writes: lusd_rbd::LargeWrites::new(config.large_write_limit as u64),
         health_checks: health_checks.clone(),
         full_pool_wait: service.block.full_pool_wait.clone(),
     });

@@ -23,6 +23,7 @@ pub mod cli;
 pub mod ini;
 pub mod listen;
 pub mod options;
+mod threads;
 
 use cli::Cli;
 use ini::Ini;
@@ -35,11 +36,6 @@ const CENTRAL_BYTES_MAX: usize = 4 << 20;
 const RUN_DIR: &str = "/var/run/ceph";
 /// Prefix of the daemon's cephx entity name. The daemon ID follows it.
 const ENTITY_PREFIX: &str = "client.lus.";
-/// Upper limit on the default number of I/O threads (shards). More of them rarely improve performance.
-const SHARDS_DEFAULT_MAX: usize = 8;
-/// A write costs about the same in a shard, a messenger thread and a callback thread, so the default grows with the cores.
-const CORES_PER_CLIENT_THREAD: usize = 4;
-const CLIENT_THREADS_DEFAULT_MAX: usize = 4;
 
 /// The source of an option value, in increasing order of precedence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -175,6 +171,8 @@ pub struct Config {
     /// Number of messenger and callback threads in each RADOS client for image I/O. librados uses the least CPU per
     /// operation with one.
     pub data_client_threads: usize,
+    /// The bytes of large writes that may be in flight to one OSD beside small writes, or 0 for no limit.
+    pub large_write_limit: usize,
     /// Whether reads go directly to the OSDs where possible.
     pub native_reads: bool,
     /// Expiry time of the blocklist entries created by fencing.
@@ -364,6 +362,7 @@ impl Config {
             shards: 1,
             data_clients: 1,
             data_client_threads: 1,
+            large_write_limit: 0,
             native_reads: false,
             blocklist_expire: Duration::ZERO,
             drain_timeout: Duration::ZERO,
@@ -493,15 +492,10 @@ impl Config {
             mode => Some(mode == "secure"),
         };
         self.pool = s.text("lus_pool").to_owned();
-        self.shards = match s.number("lus_shards") {
-            0 => cores.clamp(1, SHARDS_DEFAULT_MAX),
-            n => n,
-        };
-        self.data_clients = s.number("lus_data_clients");
-        self.data_client_threads = match s.number("lus_data_client_threads") {
-            0 => (cores / CORES_PER_CLIENT_THREAD / self.data_clients).clamp(1, CLIENT_THREADS_DEFAULT_MAX),
-            n => n,
-        };
+        let cores = Some(s.number("lus_cores")).filter(|cores| *cores != 0).unwrap_or(cores);
+        let set = ["lus_shards", "lus_data_clients", "lus_data_client_threads"].map(|name| s.number(name));
+        [self.shards, self.data_clients, self.data_client_threads] = threads::for_cores(cores, set);
+        self.large_write_limit = s.number("lus_large_write_limit");
         self.native_reads = s.text(options::NATIVE_IO) == options::NATIVE_READS;
         self.blocklist_expire = s.time("lus_blocklist_expire");
         self.drain_timeout = s.time("lus_drain_timeout");
@@ -831,12 +825,16 @@ mod tests {
     }
 
     #[test]
-    fn default_number_of_client_threads_follows_the_cores() {
-        let threads =
-            |args, cores| config(args, "").unwrap().with_central(b"{}", cores).unwrap().data_client_threads;
-        assert_eq!([2, 8, 16, 64].map(|cores| threads("-i a", cores)), [1, 2, 4, 4]);
-        assert_eq!(threads("-i a --lus-data-clients 2", 16), 2);
-        assert_eq!(threads("-i a --lus-data-client-threads 1", 16), 1);
+    fn thread_counts_follow_the_cores_unless_they_are_set() {
+        let threads = |args: &str, cores| {
+            let config = config(&format!("-i a {args}"), "").unwrap().with_central(b"{}", cores).unwrap();
+            [config.shards, config.data_clients, config.data_client_threads]
+        };
+        let defaults = [[2, 1, 1], [8, 1, 2], [8, 1, 3], [8, 2, 2], [16, 4, 2], [32, 8, 2], [32, 8, 4]];
+        assert_eq!([2, 8, 12, 16, 32, 64, 256].map(|cores| threads("", cores)), defaults);
+        assert_eq!(threads("--lus-cores 32", 2), [16, 4, 2]);
+        assert_eq!(threads("--lus-data-clients 1", 32), [16, 1, 4]);
+        assert_eq!(threads("--lus-data-client-threads 1 --lus-shards 3", 32), [3, 1, 1]);
     }
 
     #[test]

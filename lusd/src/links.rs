@@ -12,6 +12,7 @@ use lus_map::peer::{PEER_KEY_BYTES, PEERS_OBJECT, PeerKey};
 use lus_map::secrets::SECRETS_NAMESPACE;
 use lus_map::{Code, HealthSubject, InstanceKey, LusMap, caps};
 use lus_map_store::{Objects, RadosObjects, StoreError, peer_key};
+use lusd_block::shard::balance::ShardBalance;
 use lusd_ceph::Cluster;
 use lusd_common::health::HealthChecks;
 use lusd_iscsi_tcp::connection;
@@ -157,14 +158,15 @@ async fn read_key(control: &Cluster, config: &Config) -> anyhow::Result<Result<P
     }
 }
 
-/// Distributes incoming streams of forwarded SCSI commands across the I/O threads (shards), round-robin.
+/// Distributes incoming streams of forwarded SCSI commands across the I/O threads (shards).
 async fn receive(
     mut streams: mpsc::Receiver<Accepted>,
     service: Arc<IscsiService>,
     maps: watch::Receiver<Arc<LusMap>>,
     has_shards: Arc<AtomicBool>,
 ) {
-    let mut next = 0;
+    // These are counted apart from the hosts' connections. A multipath host adds one of each, and uses only one.
+    let balance = ShardBalance::new(service.tasks.block.shards);
     while let Some(accepted) = streams.recv().await {
         let daemon = accepted.peer().clone();
         if !has_shards.load(SeqCst) {
@@ -191,10 +193,9 @@ async fn receive(
                     session: None,
                     copies_for: None,
                 });
-                let block = &service.tasks.block;
                 let accepted = connection::Accepted { service: service.clone(), stream, replay: None, via };
-                block.send_to_shard(next % block.shards, Box::new(accepted));
-                next += 1;
+                let (shard, accepted) = balance.claim().attach(Box::new(accepted));
+                service.tasks.block.send_to_shard(shard, accepted);
             }
             Err(error) => debug!(%daemon, %error, "a peer stream closed before it could be served"),
         }

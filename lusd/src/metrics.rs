@@ -12,12 +12,14 @@
 pub mod http;
 pub mod perf;
 pub mod prometheus;
+mod threads;
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
 
+use lus_map::activity::LoadReport;
 use lus_map::{InstanceKey, LusMap, Severity};
 use lus_map_store::ActivityReporter;
 use lusd_block::lu::Unit;
@@ -303,7 +305,13 @@ impl DaemonState {
         let mut groups = vec![self.gateway(), self.daemon(), self.health(), self.floating_portals(&map)];
         groups.push(all(&reading));
         let counts = self.native.counts();
-        groups.extend([native(&counts), native_fallbacks(&counts), self.nvme(), self.refusals()]);
+        groups.extend([
+            native(&counts),
+            native_fallbacks(&counts),
+            self.nvme(),
+            self.refusals(),
+            threads::group(),
+        ]);
         groups.extend(of_units(&reading, &served, &map));
         groups.push(of_hosts(&reading));
         groups.extend([self.host_states(&view), self.floating_sessions()]);
@@ -527,7 +535,11 @@ fn of_hosts(reading: &StatsSnapshot) -> Group {
 /// Returns the callback that answers `lus top` queries.
 pub fn top_responder(service: DataPath, me: &InstanceKey) -> ActivityReporter {
     let id = me.id.to_string();
-    ActivityReporter(Arc::new(move || service.block.stats.sample_load(&id, Instant::now())))
+    let sampler = parking_lot::Mutex::new(threads::Sampler::default());
+    ActivityReporter(Arc::new(move || {
+        let now = Instant::now();
+        LoadReport { threads: sampler.lock().sample(now), ..service.block.stats.sample_load(&id, now) }
+    }))
 }
 
 #[cfg(test)]

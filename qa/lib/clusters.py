@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import os
 import pathlib
 import shutil
 import signal
@@ -49,7 +50,7 @@ class Cluster(qa.Cluster):
         more += ["--nodes"] if nodes else []
         more += ["--profile", profile] if profile else []
         more += ["--osd-size", osd_size] if osd_size else []
-        more += [word for option in options for word in ("--option", option)]
+        more += [word for option in (*options, *os.environ.get("QA_OPTIONS", "").split()) for word in ("--option", option)]
         qa.run([VSTART, "up", "--dir", path, "--port-base", PRIVATE_PORT_BASE, "--osds", osds, "--lusds", lusds, "--no-build", *more], timeout=360 if nodes else 180)
         try:
             with ports.hold_running(vstart.Cluster(path).state["port_base"]):

@@ -89,6 +89,8 @@ WEEKLY_JOBS = {
     "cluster-hosts": Job("workload/agents", guest=DEBIAN),
     "nvme": Job("workload/forky", guest="forky"),
 }
+# --weekly repeats these checks of data, failovers and stalls with the threads of a large gateway.
+MANY_CORES_CHECKS, MANY_CORES = ("differential", "two-daemons", "partitions", "native-stalls"), {"QA_OPTIONS": "lus_cores=32"}
 # --ci runs this job of the suite smoke, to test the harness that all suites share.
 HARNESS, HARNESS_JOB = "harness", "block-size/512 digest/none one-copy roles/1-daemon"
 # The fewest cores that admission.py counts for a step with generous limits on durations, and for one that computes throughout.
@@ -300,7 +302,9 @@ class Tiers:
     def weekly(self) -> list[Step]:
         """The steps that --weekly adds to --full. Its jobs run one at a time."""
         jobs = [self._job(f"weekly {suite}", suite, job._replace(beside=False)) for suite, job in WEEKLY_JOBS.items()]
-        return [self._build_guest("forky", after=(BUILD_TOOLS, *map(_image_step, _images()))), *self._tests_of_tools(), *jobs]
+        checks = [Check.read(QA / "checks" / name) for name in MANY_CORES_CHECKS]
+        repeated = [self._check(check, self._release_cluster, self._release | MANY_CORES, (BUILD_RELEASE,), "32 cores") for check in checks]
+        return [self._build_guest("forky", after=(BUILD_TOOLS, *map(_image_step, _images()))), *self._tests_of_tools(), *jobs, *repeated]
 
     def soak(self) -> list[Step]:
         """The long runs, one at a time."""

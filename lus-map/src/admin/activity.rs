@@ -24,6 +24,18 @@ pub struct LoadReport {
     /// Combined load of the omitted pairs.
     #[serde(default)]
     pub rest: Load,
+    /// The busiest thread of each kind.
+    #[serde(default)]
+    pub threads: Vec<ThreadLoad>,
+}
+
+/// The CPU use of one thread.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ThreadLoad {
+    /// `shard`, `messenger` or `callback`.
+    pub kind: String,
+    /// The share of the time in which the thread ran.
+    pub percent: u8,
 }
 
 /// The load that one host puts on one LU.

@@ -7,6 +7,7 @@
 //!
 //! Shards share only the LUs (through atomics) and the session registry (rarely accessed).
 
+pub mod balance;
 pub mod broadcast;
 pub mod in_flight;
 pub mod inbox;

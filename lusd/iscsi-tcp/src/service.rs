@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use lusd_block::service::BlockService;
 use lusd_block::shard::Incoming;
+use lusd_block::shard::balance::ShardBalance;
 use lusd_block::stale::limits::PING_INTERVAL;
 use lusd_tasks::service::TaskService;
 use lusd_tcp::failure_limiter::FailureLimiter;
@@ -84,6 +85,8 @@ pub struct IscsiService {
     pub host_history: HostHistory,
     /// Called for each connection at a floating portal, once it is set.
     pub keep_floating: OnceLock<KeepSocket>,
+    /// The connections of hosts on each shard.
+    balance: ShardBalance,
     /// Protocol settings for connections from forwarding daemons. Such a connection is closed after two seconds without
     /// a response. It must be gone within four seconds, when the forwarding daemon assumes that its commands were
     /// dropped.
@@ -100,6 +103,7 @@ impl IscsiService {
             ..(*limits.protocol).clone()
         };
         Arc::new(Self {
+            balance: ShardBalance::new(tasks.block.shards),
             tasks,
             limits,
             authenticator: Authenticator::default(),
@@ -134,6 +138,10 @@ impl Acceptor for IscsiService {
 
     fn user_timeout(&self) -> Duration {
         self.limits.protocol.nop_interval + self.limits.protocol.nop_timeout
+    }
+
+    fn balance(&self) -> &ShardBalance {
+        &self.balance
     }
 
     fn incoming(self: Arc<Self>, stream: TcpStream) -> Box<dyn Incoming> {

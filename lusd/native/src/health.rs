@@ -81,7 +81,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn health_check_is_raised_after_a_minute_of_native_read_failures_but_not_of_normal_librbd_use() {
-        let (service, checks) = (Service::new(true, 1, 100), Arc::<HealthChecks>::default());
+        let (service, checks) = (Service::new(true, 1, 1, 100), Arc::<HealthChecks>::default());
         let shared = (service.clone(), checks.clone());
         tokio::spawn(async move { report(&shared.0, &shared.1).await });
         let is_raised_after = async |seconds, native, reason| {

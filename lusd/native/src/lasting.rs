@@ -54,7 +54,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn only_lasting_reasons_are_shown_and_they_expire() {
-        let service = Service::new(true, 1, 100);
+        let service = Service::new(true, 1, 1, 100);
         let sampled = service.clone();
         tokio::spawn(async move { sampled.sample_lasting_reasons().await });
         let shown_after = async |seconds| {

@@ -6,7 +6,7 @@
 //! place in that epoch or an older one, so each primary from that epoch on has it.
 //!
 //! One request confirms a *round*: all writes of the daemon that completed since the previous request. Ranges share
-//! the slots of a table of fixed size. A collision only sends a read to librbd.
+//! the slots of a table. A collision only sends a read to librbd.
 
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicU32, AtomicU64};
@@ -33,29 +33,30 @@ pub struct ImageRange {
     pub len: u64,
 }
 
-/// `SLOTS` slots that each stand for `UNIT` bytes.
-struct Table<const UNIT: u64, const SLOTS: u64>(Box<[AtomicU64]>);
+/// Slots that each stand for `UNIT` bytes. Their number is a power of two.
+struct Table<const UNIT: u64>(Box<[AtomicU64]>);
 
-impl<const UNIT: u64, const SLOTS: u64> Table<UNIT, SLOTS> {
-    fn new() -> Self {
-        Self((0..SLOTS).map(|_| AtomicU64::new(0)).collect())
+impl<const UNIT: u64> Table<UNIT> {
+    fn new(slots: usize) -> Self {
+        Self((0..slots.next_power_of_two()).map(|_| AtomicU64::new(0)).collect())
     }
 
     fn slots(&self, range: ImageRange) -> impl Iterator<Item = &AtomicU64> {
         let units = range.offset / UNIT..range.offset.saturating_add(range.len).div_ceil(UNIT);
+        let (bits, mask) = (self.0.len().trailing_zeros(), self.0.len() as u64 - 1);
         units.map(move |unit| {
             // Neighbours share a cache line. The hash separates images, and offsets that differ by the table's span.
             let start =
-                (unit / SLOTS + (u64::from(range.image) << 20)).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 40;
-            &self.0[((start + unit) % SLOTS) as usize]
+                ((unit >> bits) + (u64::from(range.image) << 20)).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 40;
+            &self.0[((start + unit) & mask) as usize]
         })
     }
 }
 
 /// The writes of all images of a daemon that are not confirmed yet.
 pub struct RecentWrites {
-    fine: Table<{ 8 << 10 }, { 1 << 17 }>,
-    coarse: Table<{ 1 << 20 }, { 1 << 14 }>,
+    fine: Table<{ 8 << 10 }>,
+    coarse: Table<{ 1 << 20 }>,
     images: AtomicU32,
     /// The round that a write joins when it completes.
     open_round: AtomicU64,
@@ -68,10 +69,11 @@ pub struct RecentWrites {
 }
 
 impl RecentWrites {
-    pub(crate) fn new() -> Self {
+    /// The tables grow with the number of data clients, as the rate of writes does. One client fills about 1 % of its slots.
+    pub(crate) fn new(clients: usize) -> Self {
         Self {
-            fine: Table::new(),
-            coarse: Table::new(),
+            fine: Table::new(clients << 17),
+            coarse: Table::new(clients << 14),
             images: AtomicU32::new(0),
             open_round: AtomicU64::new(1),
             wanted_round: AtomicU64::new(0),
@@ -146,7 +148,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn native_read_of_a_written_range_needs_an_osd_map_epoch_queried_after_the_write_completed() {
-        let writes = Arc::new(RecentWrites::new());
+        let writes = Arc::new(RecentWrites::new(1));
         let ((monitor, mut requests), confirmer) = (mpsc::channel(1), writes.clone());
         let ask = move || {
             let (request, answer) = oneshot::channel();
@@ -176,7 +178,7 @@ mod tests {
     fn pending_write_disallows_native_reads_of_its_range_but_rarely_of_unrelated_ranges() {
         let start = (1 << 40) - 512;
         for len in [512, 1024, FINE_WRITE_MAX_BYTES, FINE_WRITE_MAX_BYTES + 512, 1 << 30] {
-            let writes = RecentWrites::new();
+            let writes = RecentWrites::new(3);
             writes.begin(range(start, len));
             for read in [
                 range(start - (4 << 20), (4 << 20) + 1),

@@ -13,6 +13,7 @@ use lusd_rados::address::{AddressType, EntityAddress};
 use lusd_rados::cephx::Tickets;
 use lusd_rados::msgr::Mode;
 use lusd_rados::osdmap::{OsdMap, Pool, Unsupported};
+use lusd_rados::pg::OsdId;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tracing::info;
@@ -23,7 +24,7 @@ use crate::monitor::{Settings, SettingsSource};
 use crate::recent_writes::RecentWrites;
 use crate::shard::Driver;
 
-/// Maximum number of OSD connections of one shard: enough for 1,000 OSDs and one data client.
+/// Maximum number of OSD connections of one shard for each data client: enough for 1,000 OSDs.
 pub const CONNECTIONS_PER_SHARD_MAX: usize = 1024;
 
 /// The identity of a librados data client. Native connections name its address first, so that a fence of the data
@@ -188,9 +189,9 @@ pub struct Service {
 }
 
 impl Service {
-    /// Creates the state for `shards` shards that together may use `sockets_max` file descriptors. No read is native
-    /// until [`Service::run`] runs.
-    pub fn new(enabled: bool, shards: usize, sockets_max: usize) -> Arc<Self> {
+    /// Creates the state for `shards` shards and `clients` data clients, which together may use `sockets_max` file
+    /// descriptors. No read is native until [`Service::run`] runs.
+    pub fn new(enabled: bool, shards: usize, clients: usize, sockets_max: usize) -> Arc<Self> {
         Arc::new(Self {
             enabled: AtomicBool::new(enabled),
             reads_erasure: AtomicBool::new(false),
@@ -198,11 +199,11 @@ impl Service {
             switch: watch::Sender::new(enabled),
             view: watch::Sender::new(None),
             has_map: AtomicBool::new(false),
-            recent_writes: RecentWrites::new(),
+            recent_writes: RecentWrites::new(clients),
             epoch_wanted: watch::Sender::new(0),
             epoch_answered: watch::Sender::new((0, 0)),
             counters: (0..shards).map(|_| ShardCounters::default()).collect(),
-            connections_per_shard: (sockets_max / shards.max(1)).min(CONNECTIONS_PER_SHARD_MAX),
+            connections_per_shard: (sockets_max / shards.max(1)).min(CONNECTIONS_PER_SHARD_MAX * clients),
             diagnostics: Mutex::default(),
             connection_counter: AtomicU64::new(1),
         })
@@ -276,6 +277,12 @@ impl Service {
     ) -> Result<(), Reason> {
         let driver = shard.state(|| Driver::start(self.clone(), shard.clone()));
         driver.ok_or(Reason::NotConnected)?.read(read, request)
+    }
+
+    /// Returns the acting primary of an object by the newest map, if there is one. The answer may be out of date.
+    pub fn primary_of(&self, pool: i64, namespace: &[u8], name: &[u8]) -> Option<OsdId> {
+        let view = self.view.borrow().clone()?;
+        view.map.mapping(view.map.pool(pool).ok()?.locate(namespace, name).pg).ok()?.acting_primary
     }
 
     /// Counts a read that the calling shard submits to librbd.
@@ -366,7 +373,7 @@ mod tests {
 
     #[test]
     fn query_for_the_newest_osd_map_epoch_ignores_the_reply_to_an_earlier_query() {
-        let service = Service::new(true, 1, 100);
+        let service = Service::new(true, 1, 1, 100);
         let cx = &mut Context::from_waker(Waker::noop());
         let (mut first, mut second) = (pin!(service.newest_epoch()), pin!(service.newest_epoch()));
         assert!(first.as_mut().poll(cx).is_pending());
@@ -416,7 +423,8 @@ mod tests {
 
     #[test]
     fn osd_connection_limit_depends_on_the_available_file_descriptors() {
-        assert_eq!(Service::new(true, 8, 256).status().connections_max, 256);
-        assert_eq!(Service::new(true, 8, 1 << 18).status().connections_max, 8192);
+        assert_eq!(Service::new(true, 8, 4, 256).status().connections_max, 256);
+        assert_eq!(Service::new(true, 8, 4, 1 << 18).status().connections_max, 32768);
+        assert_eq!(Service::new(true, 8, 1, 1 << 18).status().connections_max, 8192);
     }
 }

@@ -12,6 +12,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use lusd_block::shard::balance::ShardClaim;
 use lusd_block::shard::{Incoming, Shard};
 use lusd_common::clock;
 use lusd_nvme::{Connect, Event as ProtocolEvent, Queue, Request, Status};
@@ -34,13 +35,15 @@ const TICK: Duration = Duration::from_millis(250);
 /// Interval at which an idle I/O queue wakes up. The admin queue watches the host.
 const IDLE_TICK: Duration = Duration::from_secs(3600);
 
+/// The protocol state, the unanswered Connect and the place of an I/O queue that began on another shard.
+pub(crate) type Moved = (Queue, Box<Connect>, ShardClaim);
+
 /// A connection being handed to a shard.
 pub(crate) struct Accepted {
     pub(crate) service: Arc<NvmeService>,
     pub(crate) stream: std::net::TcpStream,
-    /// The protocol state and the unanswered Connect, if the connection began on another shard.
-    pub(crate) moved: Option<(Queue, Box<Connect>)>,
-    /// The TLS session of such a connection.
+    pub(crate) moved: Option<Moved>,
+    /// The TLS session of a moved connection.
     pub(crate) tls: Option<lusd_tcp::tls::Session>,
 }
 
@@ -69,14 +72,8 @@ async fn serve(shard: Rc<Shard>, accepted: Box<Accepted>) {
     }
 }
 
-/// Serves the queue on `stream` until it closes. `moved` is the protocol state and the unanswered Connect, if the connection
-/// began on another shard.
-pub async fn serve_stream(
-    shard: Rc<Shard>,
-    service: Arc<NvmeService>,
-    stream: Stream,
-    moved: Option<(Queue, Box<Connect>)>,
-) {
+/// Serves the queue on `stream` until it closes.
+pub async fn serve_stream(shard: Rc<Shard>, service: Arc<NvmeService>, stream: Stream, moved: Option<Moved>) {
     let (Ok(peer), Ok(portal)) = (stream.peer_addr(), stream.local_addr()) else {
         return debug!("connection closed before it could be served");
     };
@@ -88,11 +85,13 @@ pub async fn serve_stream(
             format!("too many pending logins at {portal}, closing the oldest: lus_logins_max is {max}");
         health_checks.raise_full(&portal.to_string(), text);
     }
-    let (proto, connect) = moved.unzip();
+    let (proto, connect, place) =
+        moved.map_or((None, None, None), |(proto, connect, place)| (Some(proto), Some(connect), Some(place)));
     let mut connection = Connection {
         proto: proto.unwrap_or_else(|| Queue::new(service.limits.protocol, now)),
         role: Role::Connecting { until: now + service.limits.connect_timeout },
         login: None,
+        place,
         output_since: None,
         stalls: shard.heartbeat(now),
         shard,
@@ -125,6 +124,8 @@ enum Role {
 
 struct Connection {
     shard: Rc<Shard>,
+    /// Counts an I/O queue on its shard.
+    place: Option<ShardClaim>,
     service: Arc<NvmeService>,
     stream: Stream,
     address: IpAddr,

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use lusd_block::shard::Incoming;
+use lusd_block::shard::balance::ShardBalance;
 use lusd_tasks::service::TaskService;
 use lusd_tcp::listener::Acceptor;
 use lusd_tcp::login_failures::{LoginFailures, RecurringFailure};
@@ -58,6 +59,9 @@ pub struct NvmeService {
     pub authenticator: Arc<Authenticator>,
     /// The I/O controllers of all subsystems.
     pub controllers: Controllers,
+    balance: ShardBalance,
+    /// The I/O queues on each shard. They are placed again after their Connect, because the other queues are idle.
+    pub(crate) io_queues: ShardBalance,
     pub(crate) login_failures: LoginFailures,
     pub(crate) grace_periods: GracePeriods,
 }
@@ -66,6 +70,8 @@ impl NvmeService {
     /// Creates the front end on top of the task layer `tasks`.
     pub fn new(tasks: Arc<TaskService>, limits: NvmeLimits) -> Arc<Self> {
         Arc::new(Self {
+            balance: ShardBalance::new(tasks.block.shards),
+            io_queues: ShardBalance::new(tasks.block.shards),
             tasks,
             limits,
             authenticator: Arc::default(),
@@ -93,6 +99,10 @@ impl Acceptor for NvmeService {
 
     fn user_timeout(&self) -> Duration {
         self.limits.send_timeout
+    }
+
+    fn balance(&self) -> &ShardBalance {
+        &self.balance
     }
 
     fn incoming(self: Arc<Self>, stream: TcpStream) -> Box<dyn Incoming> {

@@ -8,6 +8,7 @@ mod data_objects;
 mod deallocation;
 mod full_pool;
 mod holes;
+mod large_writes;
 mod listed_objects;
 mod mirrored;
 pub mod native;
@@ -41,10 +42,15 @@ use tokio::task::JoinHandle;
 use self::ceph::{OpenImage, RadosImage};
 use self::copy_up::CopyUps;
 use self::deallocation::{Deallocation, Deallocator};
+pub use self::large_writes::LargeWrites;
+use self::large_writes::{Place, SMALL_BYTES_MAX, Writer};
 use self::native::{NativeClient, NativeReads};
 use self::space::{ImageSpace, Room};
 use self::stored_image::StoredImage;
 use self::write::Write;
+
+/// The turn of a change that sends little data.
+const AT_ONCE: Option<std::future::Ready<()>> = None;
 
 /// An RBD image that is open read-write, with its exclusive lock held.
 pub struct RbdBackend {
@@ -54,6 +60,8 @@ pub struct RbdBackend {
     stored: Arc<StoredImage>,
     deallocator: Arc<Deallocator<OpenImage>>,
     copy_ups: Arc<CopyUps<OpenImage>>,
+    /// `None` if large writes have no limit.
+    writer: Option<Writer>,
 }
 
 impl RbdBackend {
@@ -67,16 +75,33 @@ impl RbdBackend {
         is_clone: bool,
         native: Option<NativeClient>,
     ) -> Self {
+        let writer = native.as_ref().and_then(|client| client.large_writes.writer());
         let stored = StoredImage::new(RadosImage { pool: pool.clone(), id: image.id().to_owned() });
         let native = native.map(|client| NativeReads::new(client, pool, image.clone(), stored.clone()));
         let copy_ups = CopyUps::new(stored.clone(), is_clone);
         let deallocator = Deallocator::new(stored.clone(), copy_ups.clone(), block_size);
-        Self { open: OpenImage { image, space }, native, deallocator, copy_ups, stored }
+        Self { open: OpenImage { image, space }, native, deallocator, copy_ups, stored, writer }
     }
 
     fn deallocation(&self, offset: u64, len: u64) -> Deallocation<OpenImage> {
         let listed = self.native.as_ref().and_then(NativeReads::listed);
         self.deallocator.prepare(&self.open, (offset, len), listed.as_deref())
+    }
+
+    /// Enters a write into the limit on large writes. Returns its place, and its turn if it must wait.
+    #[inline]
+    fn enter(
+        &self,
+        offset: u64,
+        len: u64,
+    ) -> Option<(Place, Option<impl Future<Output = ()> + Send + use<>>)> {
+        let writer = self.writer.as_ref()?;
+        if len <= SMALL_BYTES_MAX {
+            writer.note_small();
+            return None;
+        }
+        let native = self.native.as_ref()?;
+        writer.enter(len, &|| native.primary_of(offset))
     }
 
     /// Submits a change that can take space. `call` passes it to librbd.
@@ -87,12 +112,13 @@ impl RbdBackend {
         token: u64,
         observer: Option<impl FnOnce(bool) + Send + 'static>,
         range: (u64, u64),
+        turn: Option<impl Future<Output = ()> + Send + 'static>,
         call: impl FnOnce(&Image, &Arc<CompletionQueue>, Token) -> Result<(), SubmitError> + Send + 'static,
     ) -> Submitted {
         let send = move |open: &OpenImage, queue: &Arc<CompletionQueue>| {
             call(&open.image, queue, tracked(&open.space, token, observer))
         };
-        match write::start(&self.open, &self.copy_ups, range, queue, send) {
+        match write::start(&self.open, &self.copy_ups, range, turn, queue, send) {
             Write::Refused => Submitted::Done(Err(BackendError::NoSpace)),
             Write::Sent(sent) => submitted(sent),
             Write::Deferred(sent) => {
@@ -149,9 +175,22 @@ impl Backend for RbdBackend {
                 submitted(read::submit(image, &self.stored, queue, token, (offset, len), ()))
             }
             Primitive::Write { offset, data } => {
-                self.write(queue, token, observer, (offset, data.len() as u64), move |image, queue, token| {
-                    image.write(queue, token, offset, smallvec![data])
-                })
+                let len = data.len() as u64;
+                let (place, turn) = self.enter(offset, len).unzip();
+                let observer = (observer.is_some() || place.is_some()).then_some(move |has_succeeded| {
+                    drop(place);
+                    if let Some(observer) = observer {
+                        observer(has_succeeded);
+                    }
+                });
+                self.write(
+                    queue,
+                    token,
+                    observer,
+                    (offset, len),
+                    turn.flatten(),
+                    move |image, queue, token| image.write(queue, token, offset, smallvec![data]),
+                )
             }
             // Completed writes are durable, so a flush only has to notice a lost lock.
             Primitive::Flush if self.open.space.room() == Room::JournalStopped => {
@@ -187,12 +226,12 @@ impl Backend for RbdBackend {
                 })
             }
             Primitive::WriteZeroes { offset, len, may_unmap: false } => {
-                self.write(queue, token, observer, (offset, len), move |image, queue, token| {
+                self.write(queue, token, observer, (offset, len), AT_ONCE, move |image, queue, token| {
                     image.write_zeroes(queue, token, offset, len, true)
                 })
             }
             Primitive::WriteSame { offset, len, pattern } => {
-                self.write(queue, token, observer, (offset, len), move |image, queue, token| {
+                self.write(queue, token, observer, (offset, len), AT_ONCE, move |image, queue, token| {
                     image.write_same(queue, token, offset, len, pattern)
                 })
             }

@@ -19,11 +19,13 @@ use lusd_block::shard::ShardContext;
 use lusd_ceph::{Cluster, Features, Image, ImageHeader, ImageOptions, Pool};
 use lusd_completion::CompletionQueue;
 use lusd_native::{Client, ObjectRead, Reason, Request, Requester, Service, SettingsSource};
+use lusd_rados::pg::OsdId;
 use tokio::sync::Notify;
 use tokio::task::AbortHandle;
 use tracing::{Instrument, debug, info};
 
 use crate::data_objects::{DataObjects, is_plain, object_name};
+use crate::large_writes::LargeWrites;
 use crate::listed_objects::ListedObjects;
 use crate::object_ends::ObjectEnds;
 use crate::read;
@@ -39,15 +41,17 @@ const CHECK_RETRY: Duration = Duration::from_secs(5);
 pub struct NativeClient {
     service: Arc<Service>,
     identity: Arc<Client>,
+    /// The daemon's limit on large writes, which needs the OSD map of native reads.
+    pub(crate) large_writes: Arc<LargeWrites>,
 }
 
 impl NativeClient {
     /// Creates the native counterpart of the data client `cluster`.
-    pub fn new(service: Arc<Service>, cluster: &Cluster) -> Self {
+    pub fn new(service: Arc<Service>, large_writes: Arc<LargeWrites>, cluster: &Cluster) -> Self {
         let address = cluster.address();
         let (socket, settings) =
             (SocketAddr::new(address.ip(), address.port()), LibradosSettings(cluster.clone()).settings());
-        Self { service, identity: Client::new(socket, address.nonce(), settings.ok()) }
+        Self { service, large_writes, identity: Client::new(socket, address.nonce(), settings.ok()) }
     }
 }
 
@@ -139,22 +143,30 @@ impl NativeReads {
         Some(self.shared.writes.begin(change, offset, len))
     }
 
+    /// Returns the primary OSD of the object at `offset`, if the image allows native reads. The writes of other images can be
+    /// slow for other reasons than that OSD, such as librbd's throttle or journal.
+    pub(crate) fn primary_of(&self, offset: u64) -> Option<OsdId> {
+        if !self.shared.client.service.has_map() {
+            return None;
+        }
+        let checked = self.shared.checked.load();
+        let objects = &self.shared.current(&checked).filter(|checked| checked.obstacle.is_none())?.objects;
+        let name = object_name(&objects.prefix, offset / objects.object_size);
+        self.shared.client.service.primary_of(objects.pool, objects.namespace.as_bytes(), &name)
+    }
+
     /// Returns the objects that the object map is known to list.
     pub(crate) fn listed(&self) -> Option<Arc<ListedObjects>> {
         self.shared.writes.listed.load_full()
     }
 
     fn read(&self, shard: &ShardContext, token: u64, offset: u64, len: usize) -> Result<(), Reason> {
-        let Shared { client, checked, is_checking, check_wanted, has_check_failed, writes, .. } =
-            &*self.shared;
+        let Shared { client, checked, has_check_failed, writes, .. } = &*self.shared;
         if !client.service.is_enabled() {
             return Err(Reason::Disabled);
         }
         let checked = checked.load();
-        let Some(checked) = checked.as_ref().filter(|checked| checked.is_current()) else {
-            if !is_checking.swap(true, Acquire) {
-                check_wanted.notify_one();
-            }
+        let Some(checked) = self.shared.current(&checked) else {
             let reason = if has_check_failed.load(Relaxed) { Reason::ImageError } else { Reason::ImageCheck };
             return Err(if client.service.has_map() { reason } else { Reason::NoMap });
         };
@@ -175,6 +187,18 @@ impl NativeReads {
             len: len as u32,
         };
         client.service.read(shard, &read, Request { requester: checked.clone(), token, offset, len })
+    }
+}
+
+impl Shared {
+    /// Returns the result of the last check if it is still valid, and otherwise asks for a new check.
+    #[inline]
+    fn current<'a>(&self, checked: &'a Option<Arc<CheckedImage>>) -> Option<&'a Arc<CheckedImage>> {
+        let current = checked.as_ref().filter(|checked| checked.is_current());
+        if current.is_none() && !self.is_checking.swap(true, Acquire) {
+            self.check_wanted.notify_one();
+        }
+        current
     }
 }
 

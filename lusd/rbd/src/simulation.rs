@@ -21,7 +21,9 @@ use crate::ceph::Librbd;
 use crate::copy_up::CopyUps;
 use crate::deallocation::Deallocator;
 use crate::holes::is_hole;
+use crate::large_writes::{LargeWrites, Writer};
 use crate::read::ReadCheck;
+use crate::space::Room;
 use crate::stored_image::StoredImage;
 use crate::write;
 
@@ -57,6 +59,8 @@ struct World {
     stored: Arc<StoredImage<Model>>,
     deallocator: Arc<Deallocator<Model>>,
     copy_ups: Arc<CopyUps<Model>>,
+    /// This disk and another one, if the seed has a limit on large writes. Every write then counts as large.
+    writers: Option<[Writer; 2]>,
     history: Mutex<History>,
     /// librbd takes one snapshot at a time.
     snapshots: tokio::sync::Mutex<()>,
@@ -80,8 +84,27 @@ impl World {
     }
 
     async fn write(&self, bytes: &Range<u64>, value: u8) -> Result<(), Errno> {
-        let send = |model: &Model, (): &()| model.change(bytes.clone(), Some(value));
-        match write::start(&self.model, &self.copy_ups, (bytes.start, bytes.end - bytes.start), &(), send) {
+        let (offset, len) = (bytes.start, bytes.end - bytes.start);
+        let osd = || Some((offset / self.model.layout().object_size % 2) as i32);
+        let entered = self.writers.as_ref().and_then(|[own, other]| {
+            // Another disk has small writes, and this disk has a large write ahead of this one.
+            other.note_small();
+            let (ahead, model) = (own.enter(len, &osd), self.model.clone());
+            tokio::spawn(async move {
+                model.step().await;
+                drop(ahead);
+            });
+            own.enter(len, &osd)
+        });
+        let (_place, turn) = entered.unzip();
+        let snapshots_begun = self.model.header_changes() + u64::from(self.model.is_taking_snapshot());
+        let send = |model: &Model, (): &()| {
+            assert!(model.room() == Room::Available, "a write starts in a pool that is known to be full");
+            let is_in_time = model.header_changes() <= snapshots_begun || !model.has(Rule::SnapshotWaits);
+            assert!(is_in_time, "a write starts after a later snapshot");
+            model.change(bytes.clone(), Some(value))
+        };
+        match write::start(&self.model, &self.copy_ups, (offset, len), turn.flatten(), &(), send) {
             write::Write::Refused => Err(Errno::ENOSPC),
             write::Write::Sent(written) => written.await,
             write::Write::Deferred(sent) => sent.await?.await,
@@ -214,7 +237,10 @@ async fn run(seed: u64, event: Option<(Action, u32)>, without: Option<Rule>) -> 
         if model.has(Rule::WholeBlocks) { BLOCK } else { 1 },
     );
     let (history, snapshots, deallocations) = (history.into(), Default::default(), Mutex::default());
-    let world = Arc::new(World { model, stored, deallocator, copy_ups, history, snapshots, deallocations });
+    let limit = LargeWrites::new(seed % 2 * 2 * BLOCK);
+    let writers = limit.writer().zip(limit.writer()).map(Into::into);
+    let world =
+        Arc::new(World { model, stored, deallocator, copy_ups, writers, history, snapshots, deallocations });
 
     let others = [Read, Write, Deallocate, WriteZeroes, Query, MirrorSnapshot, MirrorSnapshot];
     let mut actions = vec![(Deallocate, random_range(&mut rng), Some(rng.u64(..20)))];

@@ -207,8 +207,9 @@ impl ImageSpace {
         })
     }
 
+    /// Whether the image has a journal.
     #[inline]
-    pub(crate) fn is_journaled(&self) -> bool {
+    pub fn is_journaled(&self) -> bool {
         self.is_journaled.load(Relaxed)
     }
 

@@ -1,4 +1,5 @@
-//! Starts a change that can take space. It needs room in its pool, and perhaps a [copy-up](crate::copy_up) first.
+//! Starts a change that can take space. It needs room in its pool, and perhaps its
+//! [turn](crate::large_writes) and a [copy-up](crate::copy_up) first.
 
 use std::sync::Arc;
 
@@ -14,29 +15,38 @@ pub(crate) enum Write<T, F> {
     Refused,
     /// librbd has the change.
     Sent(T),
-    /// This future copies the objects up and then sends the change. It must run to its end.
+    /// This future waits for the turn, copies the objects up, and then sends the change. It must run to its end.
     Deferred(F),
 }
 
 /// Starts a change of a range. `send` passes it to librbd, and gets `queue`, which is cloned only for a deferred change.
 #[inline]
-pub(crate) fn start<L: Librbd, Q: Clone + Send + Sync, T, S: FnOnce(&L, &Q) -> T + Send>(
+pub(crate) fn start<L: Librbd, Q: Clone + Send + Sync, T, S: FnOnce(&L, &Q) -> T + Send, W: Future + Send>(
     image: &L,
     copy_ups: &Arc<CopyUps<L>>,
     (offset, len): (u64, u64),
+    turn: Option<W>,
     queue: &Q,
     send: S,
-) -> Write<T, impl Future<Output = Result<T, Errno>> + Send + use<L, Q, T, S>> {
+) -> Write<T, impl Future<Output = Result<T, Errno>> + Send + use<L, Q, T, S, W>> {
     if image.room() != Room::Available {
         return Write::Refused;
     }
-    if !copy_ups.is_needed(image, offset, len) {
+    if turn.is_none() && !copy_ups.is_needed(image, offset, len) {
         return Write::Sent(send(image, queue));
     }
     let (image, copy_ups, queue) = (image.clone(), copy_ups.clone(), queue.clone());
     let preparation = image.prepare_write();
     Write::Deferred(async move {
-        copy_ups.run(&image, offset, len).await?;
+        let require_room = || if image.room() == Room::Available { Ok(()) } else { Err(Errno::ENOSPC) };
+        if let Some(turn) = turn {
+            turn.await;
+            require_room()?;
+        }
+        if copy_ups.is_needed(&image, offset, len) {
+            copy_ups.run(&image, offset, len).await?;
+            require_room()?;
+        }
         let sent = send(&image, &queue);
         drop(preparation);
         Ok(sent)

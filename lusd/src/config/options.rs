@@ -131,23 +131,39 @@ pub const OPTIONS: &[OptionSpec] = &[
         "Ceph pool that holds the LUS map (the configuration of targets, disks and daemons)",
     ),
     row(
+        "lus_cores",
+        Kind::Count(0, 4096),
+        "0",
+        "number of cores for which the defaults of the next three options are chosen; 0: the cores that the daemon \
+         may use, by its CPU affinity and its container's CPU limit",
+    ),
+    row(
         "lus_shards",
         Kind::Count(0, 64),
         "0",
-        "number of threads that serve connections; 0: one per core, at most 8",
+        "number of threads that serve connections; 0: one per core up to 8, and from 16 cores on one for every two \
+         cores, at most 32",
     ),
     row(
         "lus_data_clients",
-        Kind::Count(1, 16),
-        "1",
-        "number of RADOS clients for image I/O; each logical unit is assigned to one of them",
+        Kind::Count(0, 16),
+        "0",
+        "number of RADOS clients for image I/O; each logical unit is assigned to one of them; 0: one for every eight \
+         cores, from 1 to 8, but 1 if lus_data_client_threads is set",
     ),
     row(
         "lus_data_client_threads",
         Kind::Count(0, 16),
         "0",
         "number of messenger and callback threads in each RADOS client for image I/O; 0: a quarter of the cores, \
-         divided by lus_data_clients, from 1 to 4",
+         divided by the number of clients, from 1 to 4",
+    ),
+    row(
+        "lus_large_write_limit",
+        Kind::Bytes(0, 1 << 30),
+        "4M",
+        "bytes of writes above 64 KiB that may be in flight to one OSD while another disk has small writes, which \
+         would wait behind them; 0: no limit",
     ),
     row(
         NATIVE_IO,

@@ -5,11 +5,10 @@ use std::io::ErrorKind;
 use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::Arc;
-use std::sync::atomic::AtomicUsize;
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use anyhow::Context;
+use lusd_block::shard::balance::ShardBalance;
 use lusd_block::shard::{Incoming, ShardHandle};
 use lusd_common::health::HealthChecks;
 use lusd_tasks::service::TaskService;
@@ -44,6 +43,9 @@ pub trait Acceptor: Send + Sync {
 
     /// How long sent data may stay unacknowledged (TCP_USER_TIMEOUT).
     fn user_timeout(&self) -> Duration;
+
+    /// The open connections of this front end on each shard.
+    fn balance(&self) -> &ShardBalance;
 
     /// Wraps an accepted socket for the shard that will serve it.
     fn incoming(self: Arc<Self>, stream: TcpStream) -> Box<dyn Incoming>;
@@ -116,7 +118,7 @@ impl Listeners {
 
     /// Like [`run`](Self::run), for listeners that may outlive the shards. Dropping the result closes them.
     pub fn spawn(self, service: Arc<dyn Acceptor>, stop: &watch::Receiver<bool>) -> tokio::task::JoinSet<()> {
-        let serve = |listener| accept(listener, service.clone(), None, Arc::default(), stop.clone());
+        let serve = |listener| accept(listener, service.clone(), None, stop.clone());
         self.listeners.into_iter().map(serve).collect()
     }
 
@@ -127,10 +129,9 @@ impl Listeners {
         shards: Arc<Vec<ShardHandle>>,
         stop: watch::Receiver<bool>,
     ) {
-        let next = Arc::new(AtomicUsize::new(0));
         let mut tasks = tokio::task::JoinSet::new();
         for listener in self.listeners {
-            tasks.spawn(accept(listener, service.clone(), Some(shards.clone()), next.clone(), stop.clone()));
+            tasks.spawn(accept(listener, service.clone(), Some(shards.clone()), stop.clone()));
         }
         while tasks.join_next().await.is_some() {}
     }
@@ -147,7 +148,7 @@ pub fn listen_on_floating(
     stop: watch::Receiver<bool>,
 ) -> anyhow::Result<impl Future<Output = ()> + use<>> {
     let listener = listen(portal, bind(&portal, true)?)?;
-    Ok(accept(listener, service, None, Arc::default(), stop))
+    Ok(accept(listener, service, None, stop))
 }
 
 fn listen(portal: SocketAddr, socket: Socket) -> anyhow::Result<TcpListener> {
@@ -202,13 +203,12 @@ impl RejectionReporter<'_> {
     }
 }
 
-/// Accepts connections and distributes them round-robin. With `shards`, waits when a shard's queue is full. A listener
+/// Accepts connections and spreads them over the shards. With `shards`, waits when a shard's queue is full. A listener
 /// that may outlive the shards passes `None`, and then closes such a connection.
 async fn accept(
     listener: TcpListener,
     service: Arc<dyn Acceptor>,
     shards: Option<Arc<Vec<ShardHandle>>>,
-    next: Arc<AtomicUsize>,
     mut stop: watch::Receiver<bool>,
 ) {
     let portal = listener.local_addr().map_or_else(|_| "?".to_owned(), |address| address.to_string());
@@ -246,9 +246,7 @@ async fn accept(
         let user_timeout = service.user_timeout();
         match stream.into_std().and_then(|stream| configure_socket(&stream, user_timeout).map(|()| stream)) {
             Ok(stream) => {
-                let shard = next.fetch_add(1, Relaxed)
-                    % shards.as_ref().map_or(service.tasks().block.shards, |all| all.len());
-                let accepted = service.clone().incoming(stream);
+                let (shard, accepted) = service.balance().claim().attach(service.clone().incoming(stream));
                 match &shards {
                     Some(shards) => shards[shard].accept(accepted).await,
                     None => service.tasks().block.send_to_shard(shard, accepted),

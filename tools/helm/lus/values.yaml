@@ -25,6 +25,7 @@ minReadySeconds: 40
 # Keep this above three times lus_drain_timeout.
 terminationGracePeriodSeconds: 120
 # Of each daemon (doc/sizing.md). At a memory limit the kernel kills the whole container, and a CPU limit stalls I/O.
+# Without a CPU limit, a daemon starts threads for all cores of its node. Set options.lus_cores if it shares a large one.
 resources:
   requests: {cpu: 500m, memory: 2Gi}
 priorityClassName: system-node-critical

@@ -37,11 +37,12 @@ impl Connection {
         if !matches!(self.role, Role::Connecting { .. }) {
             return Err(End::Refused);
         }
-        // The listener alternates between shards, which could put all admin queues on one and all I/O on another.
-        let shard =
-            (usize::from(connect.controller_id) + usize::from(connect.queue_id)) % self.shard.service.shards;
-        if connect.queue_id != 0 && shard != self.shard.index {
-            return Err(End::MoveToShard(shard, connect));
+        if connect.queue_id != 0 && self.place.is_none() {
+            let place = self.service.io_queues.claim();
+            if place.shard != self.shard.index {
+                return Err(End::MoveToShard(place, connect));
+            }
+            self.place = Some(place);
         }
         let path = Path {
             host: connect.host.clone(),

@@ -4,6 +4,7 @@
 use std::io;
 use std::time::Duration;
 
+use lusd_block::shard::balance::ShardClaim;
 use lusd_common::clock;
 use lusd_nvme::{CloseReason, Connect};
 use lusd_tasks::registry::Stop;
@@ -39,8 +40,8 @@ pub(crate) enum End {
     WithController,
     #[error("too many pending logins; evicted as the oldest")]
     Evicted,
-    #[error("moved to shard {0}")]
-    MoveToShard(usize, Box<Connect>),
+    #[error("moved to shard {}", .0.shard)]
+    MoveToShard(ShardClaim, Box<Connect>),
     /// The connection is closed with a TCP reset, and pending output is dropped.
     #[error("reset: {0}")]
     Reset(&'static str),
@@ -98,10 +99,12 @@ impl Connection {
         if let (End::Reset(_), Some(silenced)) = (&end, handle.silenced()) {
             lusd_tcp::silence::hold(stream, silenced);
             proto.close();
-        } else if let (End::MoveToShard(shard, connect), Ok(stream)) = (end, stream.into_std()) {
+        } else if let (End::MoveToShard(place, connect), Ok(stream)) = (end, stream.into_std()) {
             // The other shard counts the pending login again.
             service.tasks.sessions.end_login(&handle);
-            let moved = Accepted { service: service.clone(), stream, moved: Some((proto, connect)), tls };
+            let shard = place.shard;
+            let moved =
+                Accepted { service: service.clone(), stream, moved: Some((proto, connect, place)), tls };
             service.tasks.block.send_to_shard(shard, Box::new(moved));
         } else {
             proto.close();

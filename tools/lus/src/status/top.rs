@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use lus_map::LusMap;
-use lus_map::activity::{Load, LoadReport};
+use lus_map::activity::{Load, LoadReport, ThreadLoad};
 use lus_map_store::ActivityReplies;
 use lusd_ceph::Errno;
 use serde_json::{Value, json};
@@ -38,7 +38,8 @@ The columns cover the commands completed since the previous sample:
     FAIL/S   failed commands per second (shown if nonzero)
 
 Each daemon reports its 100 busiest host/disk pairs and sums up the rest in a row labeled (others). A narrow terminal \
-gets shorter names and fewer columns.";
+gets shorter names and fewer columns. If a thread of a daemon is at least 90% busy, a line above the table names it, and the \
+option that adds such threads.";
 
 /// Maximum width of a name in the table. Longer names are truncated at the start.
 const NAME_CHARS: usize = 28;
@@ -50,6 +51,9 @@ const OPTIONAL_COLUMNS: [&str; 6] = ["RADOS", "DAEMON", "OTHER/S", "QD", "READ",
 const CLEAR: &str = "\x1b[H\x1b[2J";
 /// Label of the row that sums up the less busy host/LU pairs, which daemons do not report individually.
 const OTHERS: &str = "(others)";
+
+/// A thread that is this busy limits its daemon.
+const SATURATED_PERCENT: u8 = 90;
 
 /// Arguments of `lus top`.
 #[derive(Debug, Args)]
@@ -251,6 +255,11 @@ impl TopArgs {
             lines,
             total,
             daemons: all.daemons.iter().map(|busy| busy.daemon.clone()).collect(),
+            threads: all
+                .daemons
+                .iter()
+                .flat_map(|busy| busy.threads.iter().map(|thread| (busy.daemon.clone(), thread.clone())))
+                .collect(),
             older: all.unsupported,
             unresponsive: all.missing,
         }
@@ -311,6 +320,8 @@ struct Sample {
     lines: Vec<(Key, Rates)>,
     total: Rates,
     daemons: Vec<String>,
+    /// The busiest thread of each kind, with its daemon.
+    threads: Vec<(String, ThreadLoad)>,
     /// Number of daemons whose LUS version is too old to report I/O statistics.
     older: usize,
     /// Number of daemons that did not respond.
@@ -344,7 +355,10 @@ impl Sample {
                 table = self.table(NARROW_NAME_CHARS, &OPTIONAL_COLUMNS[..omitted]);
             }
         }
-        format!("{}\n{table}", wrap("", &text, width))
+        let saturated = self.threads.iter().filter(|(_, thread)| thread.percent >= SATURATED_PERCENT);
+        let lines =
+            [text].into_iter().chain(saturated.map(|(daemon, thread)| describe_saturated(daemon, thread)));
+        format!("{}\n{table}", String::from_iter(lines.map(|line| wrap("", &line, width))))
     }
 
     fn table(&self, name_chars: usize, omitted: &[&str]) -> String {
@@ -394,8 +408,24 @@ impl Sample {
             "num_older": self.older,
             "total": self.total.json(),
             "rows": rows.collect::<Vec<_>>(),
+            "threads": Value::from_iter(self.threads.iter().map(|(daemon, thread)| {
+                json!({"daemon": daemon, "kind": thread.kind, "cpu_percent": thread.percent})
+            })),
         })
     }
+}
+
+fn describe_saturated(daemon: &str, ThreadLoad { kind, percent }: &ThreadLoad) -> String {
+    let (thread, remedy) = match kind.as_str() {
+        "shard" => {
+            ("a shard".to_owned(), "raise lus_shards, or spread one busy session over more paths or queues")
+        }
+        kind => (
+            format!("a {kind} thread of librados"),
+            "raise lus_data_clients, or for a single busy disk set both it and a higher lus_data_client_threads",
+        ),
+    };
+    format!("lus.{daemon}: {thread} is {percent}% busy; {remedy}")
 }
 
 /// The numeric cells of a row, with their headings. Rarely used columns appear only if their total is nonzero, so that
@@ -469,7 +499,7 @@ mod tests {
     fn sample_replies() -> ActivityReplies {
         let a = vec![row("iqn.x:web", "rbd/a", 200, 400_000), row("iqn.x:db", "rbd/b", 2000, 200_000)];
         let rest = Load { writes: 4, ..Load::default() };
-        let a = LoadReport { daemon: "a".into(), ms: 2000, rows: a, more: 7, rest };
+        let a = LoadReport { daemon: "a".into(), ms: 2000, rows: a, more: 7, rest, threads: Vec::new() };
         let b = LoadReport {
             daemon: "b".into(),
             ms: 1000,
@@ -489,6 +519,22 @@ mod tests {
              iqn.x:web  rbd/a  a       0.20     100        0  400 KiB        0   2.0     -    50%\n\
              iqn.x:db   rbd/b  a       0.10    1000        0  3.9 MiB        0  0.10     -    50%\n\
              (2 more)                     0     1.0      2.0    4 KiB        0     0     0      -\n"
+        );
+    }
+
+    #[test]
+    fn top_names_each_saturated_thread_and_its_option() {
+        let mut all = sample_replies();
+        let thread = |(kind, percent): (&str, u8)| ThreadLoad { kind: kind.to_owned(), percent };
+        all.daemons[1].threads = [("shard", 90), ("messenger", 97), ("callback", 89)].map(thread).into();
+        let sample = args(By::Pair, Sort::Time).show(&all);
+        let text = sample.plain(usize::MAX);
+        assert!(text.contains("\nlus.b: a shard is 90% busy; raise lus_shards"), "{text}");
+        assert!(text.contains("messenger thread of librados is 97% busy; raise lus_data_clients"), "{text}");
+        assert!(!text.contains("callback"), "{text}");
+        assert_eq!(
+            sample.json()["threads"][2],
+            json!({"daemon": "b", "kind": "callback", "cpu_percent": 89})
         );
     }
 
