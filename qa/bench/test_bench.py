@@ -37,7 +37,7 @@ def program():
 
 def measured(iops=1000.0, cpu=10.0, **more):
     """Figures of one measurement."""
-    return {**dict.fromkeys(figures.METRICS, 1.0), "iops": iops, "cpu_us": cpu, "osd_cpu_us": None, "threads": {"lusd": 1}, "thread_costs": {}, "write_p99_us": None, **more}
+    return {**dict.fromkeys(figures.METRICS, 1.0), "iops": iops, "cpu_us": cpu, "osd_cpu_us": None, "threads": {"lusd": 1}, "thread_costs": {}, "write_p99_us": None, "large_mb_per_s": None, **more}
 
 
 class Rows(unittest.TestCase):
@@ -47,7 +47,7 @@ class Rows(unittest.TestCase):
         names = [row.name for row in rows.ROWS]
         wanted = [f"{b}-4k-{op}-qd{d}" for b in ("null", "ram", "rbd") for op in ("randread", "randwrite") for d in (1, 32)]
         wanted += [f"{b}-256k-{op}-qd8" for b in ("null", "ram", "rbd") for op in ("read", "write")] + ["null-4k-randread-qd16-s4", "rbd-4k-randrw-qd32"]
-        wanted += ["rbd-4k-randrw-qd32-r1000", "rbd-clone-4k-randread-qd32", "rbd-ec-4k-randread-qd32", "rbd-ec-256k-read-qd8"]
+        wanted += ["rbd-4k-randrw-qd32-r1000", "rbd-4k-randrw-qd32-p50", "rbd-4k-randrw-qd32-p80", "rbd-clone-4k-randread-qd32", "rbd-ec-4k-randread-qd32", "rbd-ec-256k-read-qd8"]
         wanted += ["rbd-4k-randrw-qd16", "rbd-4k-randwrite-qd1-busy", *(f"rbd-{kib}k-write-qd128" for kib in (512, 1024, 4096))]
         self.assertEqual(sorted(names), sorted(wanted))
         self.assertEqual(len(names), 29)

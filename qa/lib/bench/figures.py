@@ -7,8 +7,9 @@ import statistics
 # What one measurement has, with the figure's unit in its name. None where a side has no such thing (OSDs without Ceph).
 METRICS = ("iops", "mb_per_s", "p50_us", "p99_us", "write_p99_us", "cpu_us", "fio_cpu_us", "osd_cpu_us", "iops_per_core", "steal_percent", "other_percent")
 METRICS += ("native_percent", "busy_percent")  # lusd's share of native reads; the share of the time in which SPDK's polls found work
+METRICS += ("sleeps", "syscalls", "large_mb_per_s")  # the first two for one operation; the last is that of the second host of a -busy row
 # What is compared between two sides: the word of the output -> the metric.
-COMPARED = {"ratio": "iops", "cpu": "cpu_us", "p99": "p99_us", "write-p99": "write_p99_us"}
+COMPARED = {"ratio": "iops", "cpu": "cpu_us", "p99": "p99_us", "write-p99": "write_p99_us", "large": "large_mb_per_s"}
 IDLE_PERCENT_MAX = 2  # of one core, for lusd with one idle session
 
 
@@ -47,11 +48,11 @@ GOALS = (
     Goal("rbd-256k-read-qd8", "ratio", "lusd/librbd", False, 0.95),
     Goal("rbd-256k-read-qd8", "ratio", "lusd/tgt", False, 1.25),
     Goal("rbd-4k-randrw-qd32", "ratio", "lusd/tgt", False, 1.4),
-    *(Goal(row, what, "lusd/tgt", True, 1.0) for row in ("rbd-4k-randrw-qd32", "rbd-4k-randrw-qd32-r1000") for what in ("p99", "write-p99")),
+    *(Goal(row, what, "lusd/tgt", True, 1.0) for row in ("rbd-4k-randrw-qd32-r1000", "rbd-4k-randrw-qd32-p50", "rbd-4k-randrw-qd32-p80") for what in ("p99", "write-p99")),
     Goal("rbd-4k-randrw-qd16", "p99", "lusd/tgt", True, 1.0),
     Goal("rbd-1024k-write-qd128", "ratio", "lusd/tgt", False, 1.0),
-    # At depth 1, half of the IOPS is twice the mean latency.
-    Goal("rbd-4k-randwrite-qd1-busy", "ratio", "lusd/tgt", False, 0.5),
+    Goal("rbd-4k-randwrite-qd1-busy", "ratio", "lusd/tgt", False, 1.5),
+    Goal("rbd-4k-randwrite-qd1-busy", "large", "lusd/tgt", False, 0.85),
     Goal("rbd-256k-write-qd8", "ratio", "lusd/tgt", False, 1.05),
     Goal("rbd-256k-write-qd8", "p99", "lusd/tgt", True, 1.0),
     Goal("rbd-4k-randwrite-qd1", "ratio", "lusd/tgt", False, 1.1),
@@ -80,7 +81,7 @@ def summary(rounds):
     """Of the measurements of one side, by metric: least, median and greatest; None for a metric that it has not."""
     result = {}
     for metric in METRICS:
-        values = [measured[metric] for measured in rounds]
+        values = [measured.get(metric) for measured in rounds]
         result[metric] = None if None in values else {"min": min(values), "median": statistics.median(values), "max": max(values)}
     return result
 
@@ -97,7 +98,7 @@ def ratios(by_side):
         both = list(zip(by_side[new], by_side[base], strict=True))
         pair = result[f"{new}/{base}"] = {}
         for word, metric in COMPARED.items():
-            if by_side[new][0][metric] is None:
+            if by_side[new][0].get(metric) is None:
                 continue
             rounds = [mine[metric] / theirs[metric] for mine, theirs in both]
             pair[word] = {"median": statistics.median(rounds), "rounds": rounds}

@@ -6,7 +6,7 @@ import time
 import qa
 from relay import Switch
 
-from bench import neighbour, nvme, probe, threads
+from bench import neighbour, nvme, probe, syscalls, threads
 from bench.rows import RBD_BACKENDS, ROWS
 from bench.sides import Side
 
@@ -42,16 +42,16 @@ def agreed(made, load):
     return result
 
 
-def measure(row, side, load, runtime, osds, watch=None):
+def measure(row, side, load, runtime, osds, watch=None, counts_syscalls: bool = False):
     """Runs `row` on `side`; its figures, one value each (figures.METRICS, and what explains them). `osds`: pids of the OSDs. qa.Failed if it is not what the row says."""
     side.resume()
     try:
-        return _measure(row, side, load, runtime, osds, watch)
+        return _measure(row, side, load, runtime, osds, watch, counts_syscalls)
     finally:
         side.pause()
 
 
-def _measure(row, side, load, runtime, osds, watch):
+def _measure(row, side, load, runtime, osds, watch, counts_syscalls):
     seen = {}
 
     def look(pid):
@@ -69,12 +69,13 @@ def _measure(row, side, load, runtime, osds, watch):
         qa.await_true(f"{side.name} has no connection left of the load before", gone, _PATIENCE_S)
     poll_rate = probe.cpu_rate(side.pid, _POLL_SAMPLE_S) if side.polls else 0.0
     counters = side.counters()
-    threads_before = threads.snapshot(side.pid) if side.pid else {}
-    before = _snapshot(side, osds)
-    with neighbour.writing(load.binary, side.busy_url, runtime) if row.busy else contextlib.nullcontext():
-        outcome = load.run(row, side, runtime, look)
-    spent = {name: value - before[name] for name, value in _snapshot(side, osds).items()}
-    threads_after = threads.snapshot(side.pid) if side.pid else {}
+    with neighbour.writing(load.binary, side.busy_url, runtime) if row.busy else contextlib.nullcontext({}) as large:
+        threads_before = threads.snapshot(side.pid) if side.pid else {}
+        with syscalls.counting(side.pid) if counts_syscalls and side.pid else contextlib.nullcontext({}) as calls:
+            before = _snapshot(side, osds)
+            outcome = load.run(row, side, runtime, look)
+            spent = {name: value - before[name] for name, value in _snapshot(side, osds).items()}
+        threads_after = threads.snapshot(side.pid) if side.pid else {}
     jobs = [outcome.job[direction] for direction in row.directions]
     qa.require(all(job["total_ios"] > 0 for job in jobs), f"{row.name} on {side.name}: no request ended")
     ios, iops, bytes_per_s = (sum(job[key] for job in jobs) for key in ("total_ios", "iops", "bw_bytes"))
@@ -100,6 +101,9 @@ def _measure(row, side, load, runtime, osds, watch):
         "cpu_us": cpu * 1e6 / ios,
         "fio_cpu_us": outcome.cpu_s * 1e6 / ios,
         "osd_cpu_us": spent["osds"] * 1e6 / ios if osds else None,
+        "sleeps": threads.sleeps_between(threads_before, threads_after) / ios if side.pid else None,
+        "syscalls": calls["count"] / ios if calls else None,
+        "large_mb_per_s": large.get("mb_per_s"),
         "iops_per_core": ios / cpu,
         "steal_percent": spent["steal"] * 100 / spent["wall"],
         "other_percent": max(0.0, others) * 100 / spent["wall"],

@@ -1,4 +1,4 @@
-"""The bench's rows: `<backend>-<block>-<op>-qd<depth>[-s<sessions>][-r<IOPS>][-busy]`."""
+"""The bench's rows: `<backend>-<block>-<op>-qd<depth>[-s<sessions>][-r<IOPS>|-p<percent>][-busy]`."""
 
 import dataclasses
 import fnmatch
@@ -13,8 +13,11 @@ SESSIONS_MAX = 64
 BLOCK_KIB_MAX = 4096  # one RBD object
 NVME_BLOCK_MAX = 1 << 20  # bytes; lusd's MDTS
 SIZE = 256 << 20  # bytes that every row reads or writes in; images and files are as large
+# With only 64 objects, a read of a small block would often wait for a write to the same object. Large blocks keep RBD's default.
+SMALL_BLOCK_MAX, SMALL_OBJECT, LARGE_OBJECT = 64 << 10, SIZE // 2048, 4 << 20
+BUSY_WRITES_MIN = 500  # small writes in each measurement of a -busy row
 
-_NAME = re.compile(r"(?P<backend>[a-z-]+)-(?P<kib>[1-9]\d*)k-(?P<op>[a-z]+)-qd(?P<depth>[1-9]\d*)(-s(?P<sessions>[1-9]\d*))?(-r(?P<rate>[1-9]\d{0,5}))?(?P<busy>-busy)?")
+_NAME = re.compile(r"(?P<backend>[a-z-]+)-(?P<kib>[1-9]\d*)k-(?P<op>[a-z]+)-qd(?P<depth>[1-9]\d*)(-s(?P<sessions>[1-9]\d*))?(-r(?P<rate>[1-9]\d{0,5})|-p(?P<percent>[1-9]\d?))?(?P<busy>-busy)?")
 
 
 class BadRow(ValueError):
@@ -32,15 +35,16 @@ class Row:
     sessions: int = 1
     rate: int = 0  # IOPS of each session in an open loop; 0 for a closed loop
     busy: bool = False  # another host saturates a second disk meanwhile
+    percent: int = 0  # an open loop at this share of tgt's IOPS in the closed loop; the run then sets `rate`
 
     @classmethod
     def parse(cls, name):
         """The row of a name; BadRow where it is not spelt as `name` spells it, or is out of bounds."""
         found = _NAME.fullmatch(name)
         if not found:
-            raise BadRow(f"{name}: not <backend>-<block>k-<op>-qd<depth>[-s<sessions>][-r<IOPS>][-busy]")
+            raise BadRow(f"{name}: not <backend>-<block>k-<op>-qd<depth>[-s<sessions>][-r<IOPS>|-p<percent>][-busy]")
         kib, depth, sessions = int(found["kib"]), int(found["depth"]), int(found["sessions"] or 1)
-        row = cls(found["backend"], kib << 10, found["op"], depth, sessions, int(found["rate"] or 0), bool(found["busy"]))
+        row = cls(found["backend"], kib << 10, found["op"], depth, sessions, int(found["rate"] or 0), bool(found["busy"]), int(found["percent"] or 0))
         if row.backend not in BACKENDS or row.op not in OPS:
             raise BadRow(f"{name}: backends are {', '.join(BACKENDS)}, operations {', '.join(OPS)}")
         if depth > DEPTH_MAX or sessions > SESSIONS_MAX or kib > BLOCK_KIB_MAX or kib & (kib - 1):
@@ -55,8 +59,18 @@ class Row:
     def name(self):
         """The row's name."""
         sessions = f"-s{self.sessions}" if self.sessions > 1 else ""
-        rate = f"-r{self.rate}" if self.rate else ""
+        rate = f"-p{self.percent}" if self.percent else f"-r{self.rate}" if self.rate else ""
         return f"{self.backend}-{self.block >> 10}k-{self.op}-qd{self.depth}{sessions}{rate}{'-busy' if self.busy else ''}"
+
+    @property
+    def is_paced(self) -> bool:
+        """Whether it is an open loop."""
+        return bool(self.rate or self.percent)
+
+    @property
+    def object_size(self) -> int:
+        """The object size of the row's images."""
+        return SMALL_OBJECT if self.block <= SMALL_BLOCK_MAX and self.backend in RBD_BACKENDS else LARGE_OBJECT
 
     @property
     def writes(self):
@@ -90,6 +104,7 @@ def _table():
         if backend == "rbd":
             yield Row(backend, 4 << 10, "randrw", 32)
             yield Row(backend, 4 << 10, "randrw", 32, rate=1000)
+            yield from (Row(backend, 4 << 10, "randrw", 32, percent=percent) for percent in (50, 80))
             yield Row(backend, 4 << 10, "randrw", 16)
             yield from (Row(backend, kib << 10, "write", DEPTH_MAX) for kib in (512, 1024, 4096))
             yield Row(backend, 4 << 10, "randwrite", 1, busy=True)

@@ -12,13 +12,13 @@ import qa
 from tgt import Tgt
 
 from bench import native, nvme, osds
-from bench.rows import BACKENDS, NVME_BLOCK_MAX, RBD_BACKENDS, SIZE
+from bench.rows import BACKENDS, LARGE_OBJECT, NVME_BLOCK_MAX, RBD_BACKENDS, SIZE
 from bench.spdk import Spdk
 
 NULL_SIZE = 1 << 40  # tgt's null device has this size and no other
 _LUSD_START_S = 30
 _TGT_END_S = 5
-# Reads that reach each of an image's 64 objects, and so each OSD. Their offsets differ from the measurement's, which must not find its blocks cached.
+# Reads that reach each OSD. Their offsets differ from the measurement's, which must not find its blocks cached.
 # Each shard of lusd has its own connections to the OSDs, so there is a session for each core.
 _WARM_UP = ("--rw=randread", "--bs=4k", "--iodepth=4", f"--size={SIZE}", "--number_ios=256", "--randrepeat=0", f"--numjobs={os.cpu_count()}")
 _WARM_UP_S = 15  # for lusd's native path to come up
@@ -154,6 +154,7 @@ class Bench:
 
     def __init__(self, cluster, folder, spdk=None, librbd=None, lus_load: pathlib.Path | None = None, has_busy_rows: bool = False):
         self.lus_load, self.has_busy_rows = lus_load, has_busy_rows
+        self.object_size = LARGE_OBJECT  # of the images of the next sides
         self.cluster, self.folder, self.spdk, self.librbd_options = cluster, pathlib.Path(folder), spdk, librbd or LIBRBD
         self.conf = _librbd_conf(cluster, self.folder, self.librbd_options) if cluster else None
 
@@ -277,7 +278,7 @@ class Bench:
                 spdk.stop()
 
     @contextlib.contextmanager
-    def _image(self, name, backend):
+    def _image(self, name, backend, object_size: int | None = None):
         """For rows on RBD: a new image of the side, written full, or a clone of such an image."""
         if backend not in RBD_BACKENDS:
             yield
@@ -286,7 +287,7 @@ class Bench:
         chain = [image, f"{image}-parent"] if backend == "rbd-clone" else [image]
         for leftover in chain:
             self._remove(leftover)
-        self.cluster.rbd("create", chain[-1], "--size", f"{SIZE >> 20}M", *(["--data-pool", osds.EC_POOL] if backend == "rbd-ec" else []))
+        self.cluster.rbd("create", chain[-1], "--size", f"{SIZE >> 20}M", "--object-size", f"{(object_size or self.object_size) >> 10}K", *(["--data-pool", osds.EC_POOL] if backend == "rbd-ec" else []))
         try:
             self._pass("write", chain[-1])
             if backend == "rbd-clone":
@@ -301,7 +302,7 @@ class Bench:
     def _busy_image(self, name: str, backend: str) -> Iterator[str | None]:
         """The side's second image, if it has a -busy row."""
         if self.has_busy_rows and backend == "rbd" and _kind(name) in _BUSY_SIDES:
-            with self._image(f"{name}-busy", backend):
+            with self._image(f"{name}-busy", backend, LARGE_OBJECT):
                 yield _image(f"{name}-busy")
         else:
             yield None
@@ -349,7 +350,7 @@ def of_row(row, names):
     """The sides in `names` that a row has. Only lus-load can keep a fixed rate, and it needs a target."""
     names = [name for name in names if not row.busy or _kind(name) in _BUSY_SIDES]
     names = [name for name in names if row.block <= NVME_BLOCK_MAX or base(name) not in NVME_SIDES]
-    return [name for name in of_backend(row.backend, names) if not (row.rate and base(name) == "librbd")]
+    return [name for name in of_backend(row.backend, names) if not (row.is_paced and base(name) == "librbd")]
 
 
 def _image(name):

@@ -14,12 +14,13 @@ _SHARE_MIN = 0.01  # of the process's CPU time, for a line in the table
 
 
 class Counters(NamedTuple):
-    """A thread's name without its number, and the fields of its schedstat file."""
+    """A thread's name without its number, the fields of its schedstat file, and its voluntary context switches."""
 
     name: str
     cpu_ns: int = 0
     wait_ns: int = 0
     switches: int = 0
+    sleeps: int = 0
 
 
 def snapshot(pid: int) -> dict[int, Counters]:
@@ -28,8 +29,14 @@ def snapshot(pid: int) -> dict[int, Counters]:
     for task in pathlib.Path(f"/proc/{pid}/task").glob("*"):
         with contextlib.suppress(OSError):
             name = (task / "comm").read_text().strip().rstrip("0123456789").rstrip("-_")
-            found[int(task.name)] = Counters(name, *map(int, (task / "schedstat").read_text().split()))
+            sleeps = (task / "status").read_text().partition("\nvoluntary_ctxt_switches:")[2].split()[:1]
+            found[int(task.name)] = Counters(name, *map(int, (task / "schedstat").read_text().split() + sleeps))
     return found
+
+
+def sleeps_between(before: dict[int, Counters], after: dict[int, Counters]) -> int:
+    """The voluntary context switches of all threads between two snapshots."""
+    return sum(new.sleeps - before.get(tid, Counters(new.name)).sleeps for tid, new in after.items())
 
 
 def per_io(before: dict[int, Counters], after: dict[int, Counters], ios: int) -> Costs:
