@@ -25,7 +25,7 @@ NATIVE = ("qa native-*", "suite clients", "suite thrash", "suite admin-model")
 PACKAGES = ("qa packages", "qa rpm", "qa ansible")
 MONITORING = ("qa daemon", "qa health*", "qa report")
 ADMIN = ("qa cli", "qa manual", "suite admin-model", "qa address-rules", "qa group-snapshots", "qa snapshot-retention", "qa second-copies")
-LUS_COMMAND = (*ADMIN, *MONITORING, "qa api", "qa map-backup", "qa released", "qa cephx-caps", "qa site", "qa two-daemons", "suite auth", *PATHS)
+LUS_COMMAND = (*ADMIN, *MONITORING, "qa api", "qa map-backup", "qa released", "qa cephx-caps", "qa site*", "qa two-daemons", "suite auth", *PATHS)
 
 # The first row with a matching pattern decides. `*` also matches `/`. A file that no row matches selects every step.
 # The steps are patterns too. `{}` stands for the name that follows the row's first folder.
@@ -63,6 +63,7 @@ RULES: tuple[tuple[tuple[str, ...], tuple[str, ...]], ...] = (
     ((".ci/*", ".gitignore", "clippy.toml", "deny.toml", "pyproject.toml", "rustfmt.toml", "tools/lib/lint.py", "tools/lib/layout.py"), ()),
     (("tools/release", "tools/lib/release*.py", "tools/lib/step-times.json", "tools/README.md", "tools/lus/*README.md"), ()),
     (("SECURITY.md", ".github/*", "tools/site", "tools/mkdocs/*", "tools/lib/site_*.py", "tools/lib/benchmark_chart.py"), ()),
+    (("doc/measure.md",), ("qa measure",)),
     (("doc/*", "README.md", "CHANGELOG.md"), ("qa manual", "qa packages", "qa api", "qa site")),
     (("qa/checks/vstart-common.sh",), ("qa vstart-*",)),
     (("qa/checks/*",), ("qa {}",)),
@@ -72,7 +73,7 @@ RULES: tuple[tuple[tuple[str, ...], tuple[str, ...]], ...] = (
     (("qa/interfaces/*", "qa/lib/stable_names.py", "qa/lib/spec_samples.py", "tools/lus/spec/src/schema*"), ("qa interfaces",)),
     (("qa/fuzz/*",), ("fuzz",)),
     (("qa/micro/*", "qa/bench/micro*"), ("microbench",)),
-    (("qa/bench/*", "qa/simulate", "qa/fresh"), ()),
+    (("qa/bench/*", "qa/simulate", "qa/fresh", "qa/ceph-bugs"), ()),
     (("qa/load/*",), ("qa memory", "qa two-daemons", "qa one-pool-hangs")),
     (("tools/debian/*", "tools/rpm/*", "tools/firewalld/*", "tools/container/*", "tools/package", "tools/lib/package.py", "tools/lib/package_*.py"), PACKAGES),
     (("tools/lib/abi.py", "tools/lib/ceph-16.2-symbols.txt", "tools/needrestart/*", "tools/lib/third_party.py", "tools/lib/cross.py"), PACKAGES),

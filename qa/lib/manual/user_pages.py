@@ -23,6 +23,7 @@ class Place(enum.Enum):
     FULL_CLUSTER = "typed in a full cluster by qa/checks/full-pool"
     HOST = "typed on a Linux host by QA_FULL=1 qa/checks/manual"
     SOURCE = "typed by QA_FULL=1 qa/checks/from-source"
+    MEASURE = "typed by qa/checks/measure"
     REWORDED = "run in other words"
     UNTRIED = "run by no test"
 
@@ -93,7 +94,8 @@ REWORDED = {
     "lus location set ": ("qa/checks/stretch", '"location", "set"'),
     "ceph osd pool set rbd-": ("qa/lib/stretch/deployment.py", 'var="crush_rule"'),
     "rbd export rbd/db-data@": ("qa/checks/group-snapshots", '"rbd", "export"'),
-    "rbd mirror pool peer bootstrap import ": ("qa/checks/site", '"bootstrap", "import", "--site-name", "b", "--direction", "rx-tx"'),
+    "lus map promote": ("qa/checks/site-loss", '"map", "promote"'),
+    "rbd mirror pool peer bootstrap import ": ("qa/lib/second_site/sites.py", '"bootstrap", "import", "--site-name", "b", "--direction", "rx-tx"'),
 }
 # By a command's beginning. The first place that fits counts.
 TYPED = {
@@ -156,6 +158,8 @@ def place_of(command: Command) -> Place:
     """Where it is tested."""
     if {command.page, f"{command.page}#{command.heading}"} & UNTRIED_PARTS.keys() or command.text.startswith(tuple(UNTRIED)):
         return Place.UNTRIED
+    if command.page == "doc/measure.md":
+        return Place.MEASURE
     if command.heading == "Recover from a full pool":
         return Place.FULL_CLUSTER
     if command.text.startswith(tuple(REWORDED)):
