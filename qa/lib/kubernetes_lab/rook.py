@@ -1,5 +1,8 @@
-"""Imitates the part of Rook's operator that the chart uses: pkg/operator/ceph/client/controller.go and config/store.go of its source."""
+"""Imitates the part of Rook's operator that the chart uses.
 
+Its sources are client/controller.go, config/store.go, cluster/cluster_external.go and cluster/mon/health.go in pkg/operator/ceph."""
+
+import base64
 import json
 import re
 import threading
@@ -13,6 +16,7 @@ from kubernetes_lab.api import Api
 INTERVAL_S = 2
 # Rook runs several commands for each new user, so a pod may start before its key exists.
 CREATION_S = 3
+ADMIN, HEALTH_CHECKER = "client.admin", "client.healthchecker"
 _TEXT = {"type": "string"}
 _ANYTHING = {"type": "object", "x-kubernetes-preserve-unknown-fields": True}
 
@@ -45,8 +49,21 @@ class Rook:
             spec = {"group": group, "scope": "Namespaced", "names": {"kind": kind, "plural": f"{kind.lower()}s"}, "versions": [version]}
             definition = {"metadata": {"name": f"{kind.lower()}s.{group}"}, "spec": spec}
             self._api.request("POST", "/apis/apiextensions.k8s.io/v1/customresourcedefinitions", definition)
-        self._publish(self._monitors())
+        self.make_internal()
         threading.Thread(target=self._operate, daemon=True).start()
+
+    def make_internal(self) -> None:
+        self.connect_as(ADMIN)
+        self._publish(self._monitors())
+
+    def make_external(self) -> None:
+        """Leaves what import-external-cluster.sh creates. As in Rook, the next change of monitors creates the Secret rook-ceph-config."""
+        self.connect_as(HEALTH_CHECKER)
+        self._api.request("DELETE", "secrets/rook-ceph-config")
+
+    def connect_as(self, user: str) -> None:
+        """Sets the operator's cephx user. Only ADMIN can reconcile CephClients."""
+        self._api.store("Secret", "rook-ceph-mon", {"ceph-username": user})
 
     def command(self, prefix: str, data: bytes = b"", **arguments: object) -> bytes:
         """The output of a monitor command."""
@@ -80,11 +97,14 @@ class Rook:
     def _publish(self, monitors: dict[str, str]) -> None:
         hosts = ",".join(f"[v2:{address}]" for address in monitors.values())
         self._api.store("Secret", "rook-ceph-config", {"mon_host": hosts, "mon_initial_members": ",".join(monitors)})
+        self._api.store("ConfigMap", "rook-ceph-mon-endpoints", {"data": ",".join(map("=".join, monitors.items()))})
 
     def _operate(self) -> None:
         while True:
             time.sleep(INTERVAL_S)
             try:
+                if base64.b64decode(self._api.request("GET", "secrets/rook-ceph-mon")["data"]["ceph-username"]).decode() != ADMIN:
+                    continue
                 wanted = {client["metadata"]["name"]: client["spec"] for client in self._api.items("cephclients")}
                 for name in self._clients.keys() - wanted.keys():
                     self.command("auth del", entity=f"client.{name}")

@@ -32,6 +32,12 @@ priorityClassName: system-node-critical
 # Of all pods.
 tolerations: []
 
+# Set this for an external CephCluster. The monitors then come from the ConfigMap rook-ceph-mon-endpoints.
+external: false
+# Your Secret with the users' keys, if Rook cannot create users. Its entries are lus-admin, and lus.ID for each daemon.
+# Empty: Rook creates the users from CephClients.
+keySecret: ""
+
 # spec.security.cephx of each CephClient. To rotate the keys: {keyRotationPolicy: KeyGeneration, keyGeneration: 2}.
 cephx: {}
 

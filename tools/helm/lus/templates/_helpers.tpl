@@ -50,6 +50,18 @@ volumeMounts:
   - {name: rook, mountPath: /etc/lus}
 {{- end }}
 
+{{/*
+The source of the file mon_host in a projected volume. The choice is a value and not a lookup: Rook creates the Secret for
+an external cluster when its monitors change, and the next upgrade would then restart all daemons.
+*/}}
+{{- define "lus.monitors" -}}
+{{- if .Values.external -}}
+configMap: {name: rook-ceph-mon-endpoints, items: [{key: data, path: mon_host}]}
+{{- else -}}
+secret: {name: rook-ceph-config, items: [{key: mon_host, path: mon_host}]}
+{{- end }}
+{{- end }}
+
 {{- define "lus.adminVolumes" -}}
 - name: scripts
   configMap: {name: lus-scripts, defaultMode: 0555}
@@ -57,8 +69,12 @@ volumeMounts:
   projected:
     defaultMode: 0400
     sources:
-      - secret: {name: rook-ceph-config, items: [{key: mon_host, path: mon_host}]}
+      - {{ include "lus.monitors" . }}
+      {{- if .Values.keySecret }}
+      - secret: {name: {{ quote .Values.keySecret }}, items: [{key: lus-admin, path: key}]}
+      {{- else }}
       - secret: {name: rook-ceph-client-lus-admin, items: [{key: userKey, path: key}]}
+      {{- end }}
 {{- end }}
 
 {{- define "lus.backupVolume" -}}

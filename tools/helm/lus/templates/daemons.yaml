@@ -70,8 +70,12 @@ spec:
           projected:
             defaultMode: 0440
             sources:
-              - secret: {name: rook-ceph-config, items: [{key: mon_host, path: mon_host}]}
+              - {{ include "lus.monitors" . }}
               # The keys are optional, or one missing Secret would block the pods of all nodes.
               {{- range sortAlpha .Values.nodes }}
+              {{- if $.Values.keySecret }}
+              - secret: {name: {{ quote $.Values.keySecret }}, optional: true, items: [{key: lus.{{ include "lus.id" . }}, path: keys/{{ . }}}]}
+              {{- else }}
               - secret: {name: rook-ceph-client-lus.{{ include "lus.id" . }}, optional: true, items: [{key: userKey, path: keys/{{ . }}}]}
+              {{- end }}
               {{- end }}

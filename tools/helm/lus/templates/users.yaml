@@ -14,6 +14,33 @@
   {{- $mon = printf "%s, allow command %s" $mon . }}
 {{- end }}
 {{- $_ := set $users "lus-admin" (dict "mon" $mon "mgr" "profile rbd, allow r" "osd" $osd) }}
+{{- if .Values.keySecret }}
+{{- /* No pod uses this script. doc/rook.md extracts it by its indentation. */}}
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: lus-users
+  namespace: {{ .Release.Namespace }}
+  labels: {{ include "lus.labels" "user" }}
+data:
+  lus-users.sh: |
+    # Creates the users of LUS or updates their caps, and writes their keys into the directory lus-keys.
+    set -eu
+    umask 077
+    mkdir -p lus-keys
+    user() {
+        name=$1
+        shift
+        if ceph auth get "client.$name" >/dev/null 2>&1; then
+            ceph auth caps "client.$name" "$@"
+        fi
+        key=$(ceph auth get-or-create-key "client.$name" "$@")
+        printf %s "$key" >"lus-keys/$name"
+    }
+    {{- range $name, $caps := $users }}
+    user {{ $name }} {{- range $service, $cap := $caps }} {{ $service }} "{{ regexReplaceAll "[$`\"\\\\]" $cap "\\$0" }}"{{ end }}
+    {{- end }}
+{{- else }}
 {{- range $name, $caps := $users }}
 ---
 apiVersion: ceph.rook.io/v1
@@ -28,4 +55,5 @@ spec:
   security:
     cephx: {{ toJson . }}
   {{- end }}
+{{- end }}
 {{- end }}
