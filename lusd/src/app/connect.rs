@@ -1,15 +1,15 @@
 //! Connects to Ceph, and explains a failure. librados returns only an error number, and names no file.
 
-use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
 
 use anyhow::anyhow;
 use lus_map::command;
-use lusd_ceph::{Cluster, ClusterOptions, Errno, Error};
+use lusd_ceph::{Cluster, ClusterOptions, Errno, Error, KeyProblem, KeySource};
 
 use crate::config::Config;
 
 /// The settings with which librados has tried to connect.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Attempt {
     id: String,
     name: String,
@@ -17,10 +17,7 @@ struct Attempt {
     conf: Option<String>,
     cluster: String,
     mon_host: String,
-    /// The paths that librados searches for a keyring, separated by commas.
-    keyrings: String,
-    /// Whether the option `key` or `keyfile` replaces the keyring.
-    has_other_key: bool,
+    key: KeySource,
 }
 
 /// Connects the control plane's RADOS client.
@@ -29,30 +26,31 @@ pub(super) async fn connect(config: &Config, options: &ClusterOptions) -> anyhow
         Ok(cluster) => return Ok(cluster),
         Err(error) => error,
     };
-    let values = Cluster::configured(options.clone(), ["mon_host", "keyring", "key", "keyfile"]).await;
-    let advice = match (&error, values) {
-        (Error::Os { op: "rados_connect", errno, .. }, Ok([mon_host, keyrings, key, keyfile])) => Attempt {
-            id: config.id.to_string(),
-            name: config.name.clone(),
-            conf: options.conf.as_ref().map(|path| path.display().to_string()),
-            cluster: config.cluster.clone(),
-            mon_host,
-            keyrings,
-            has_other_key: !key.is_empty() || !keyfile.is_empty(),
-        }
-        .explain(*errno),
-        (Error::UnreadableKey { .. }, Ok([_, keyrings, ..])) => Some(format!("see the keyring {keyrings}")),
-        _ => None,
-    };
+    let advice =
+        match (Cluster::configured(options.clone(), ["mon_host"]).await, KeySource::of(options).await) {
+            (Ok([mon_host]), Ok(key)) => Attempt {
+                id: config.id.to_string(),
+                name: config.name.clone(),
+                conf: options.conf.as_ref().map(|path| path.display().to_string()),
+                cluster: config.cluster.clone(),
+                mon_host,
+                key,
+            }
+            .explain(&error),
+            _ => None,
+        };
     let advice = advice.map(|advice| format!(": {advice}")).unwrap_or_default();
     let context = format!("cannot connect to cluster '{}' as {}{advice}", config.cluster, config.name);
     Err(anyhow!(error).context(context))
 }
 
 impl Attempt {
-    fn explain(&self, errno: Errno) -> Option<String> {
+    fn explain(&self, error: &Error) -> Option<String> {
+        if !matches!(error, Error::Os { op: "rados_connect", .. } | Error::UnreadableKey { .. }) {
+            return None;
+        }
         let source = self.conf.as_deref().unwrap_or("the command line");
-        if errno == Errno::ETIMEDOUT {
+        if error.errno() == Errno::ETIMEDOUT {
             let at = if self.mon_host.is_empty() { String::new() } else { format!(" at {}", self.mon_host) };
             return Some(format!(
                 "no monitor answers{at} (check mon_host in {source}, and the way to the ports 3300 and 6789)"
@@ -62,50 +60,37 @@ impl Attempt {
         if self.conf.is_none() && self.mon_host.is_empty() {
             return Some(format!("there is no /etc/ceph/{}.conf ({remedy})", self.cluster));
         }
-        let is_refusal = matches!(errno, Errno::EACCES | Errno::EPERM);
-        match (!self.has_other_key).then(|| self.keyring()) {
-            Some(Err(problem)) => Some(problem),
-            Some(Ok(path)) if is_refusal => Some(format!(
-                "the monitors refuse the key in the keyring {path} ({})",
-                self.new_keyring(path)
-            )),
-            _ => self.mon_host.is_empty().then(|| format!("{source} has no mon_host ({remedy})")),
+        match self.key.explain(&self.name, error) {
+            Some(problem) => Some(format!("{problem} ({})", self.remedy(&problem))),
+            None => self.mon_host.is_empty().then(|| format!("{source} has no mon_host ({remedy})")),
         }
     }
 
-    /// Returns the keyring that has the daemon's key, or says what is wrong. librados reads the first that exists.
-    fn keyring(&self) -> Result<&str, String> {
-        let paths: Vec<&str> = self.keyrings.split([',', ';', ' ']).filter(|path| !path.is_empty()).collect();
-        let (entry, mut unreadable) = (format!("[{}]", self.name), None);
-        let own = format!("/var/lib/ceph/lus/{}-{}/keyring", self.cluster, self.id);
-        for path in &paths {
-            match std::fs::read(path).map(|raw| String::from_utf8_lossy(&raw).into_owned()) {
-                Ok(text) if text.lines().any(|line| line.trim() == entry) => return Ok(path),
-                Ok(_) => {
-                    // `lus daemon auth` does not replace the keyring of another user.
-                    let step = if *path == own { "move that file away" } else { "use a separate keyring" };
-                    let (name, write) = (&self.name, self.new_keyring(&own));
-                    let problem = format!("the keyring {path} has no key for {name} ({step}, and {write})");
-                    return Err(unreadable.unwrap_or(problem));
-                }
-                Err(error) if error.kind() == ErrorKind::NotFound => {}
-                Err(error) => {
-                    let remedy = "the daemon's user, usually ceph, must be able to read it";
-                    unreadable.get_or_insert(format!("cannot read the keyring {path}: {error} ({remedy})"));
-                }
-            }
-        }
-        // The daemon's own path comes before librados's search path, but not before a single path that was given.
-        let (first, tried) = match paths[..] {
-            [only] => (only, only.to_owned()),
-            _ => (own.as_str(), [&[own.as_str()], &paths[..]].concat().join(", ")),
+    fn remedy(&self, problem: &KeyProblem) -> String {
+        let own = PathBuf::from(format!("/var/lib/ceph/lus/{}-{}/keyring", self.cluster, self.id));
+        let write = |path: &Path| {
+            format!("write it with: {}", command!("lus daemon auth {} -o {}", self.id, path.display()))
         };
-        Err(unreadable
-            .unwrap_or_else(|| format!("there is no keyring at {tried} ({})", self.new_keyring(first))))
-    }
-
-    fn new_keyring(&self, path: &str) -> String {
-        format!("write it with: {}", command!("lus daemon auth {} -o {}", self.id, path))
+        let paths = self.key.paths();
+        // The daemon's own path comes before librados's search path, but not before a single path that was given.
+        let fallback = if let [only] = paths { only } else { &own };
+        let used = paths.iter().find(|path| path.exists()).unwrap_or(fallback);
+        match (problem, &self.key) {
+            (KeyProblem::Unreadable(..), _) => {
+                "the daemon's user, usually ceph, must be able to read it".to_owned()
+            }
+            (_, KeySource::Option { .. } | KeySource::Keyfile(_)) => {
+                format!("it must contain the output of: {}", command!("ceph auth get-key {}", self.name))
+            }
+            // `lus daemon auth` does not replace the keyring of another user.
+            (KeyProblem::NoEntry(..) | KeyProblem::Damaged(_), _) if *used == own => {
+                format!("move that file away, and {}", write(&own))
+            }
+            (KeyProblem::NoEntry(..) | KeyProblem::Damaged(_), _) => {
+                format!("use a separate keyring, and {}", write(&own))
+            }
+            _ => write(used),
+        }
     }
 }
 
@@ -126,9 +111,10 @@ mod tests {
             conf: Some("/x/ceph.conf".into()),
             cluster: "ceph".into(),
             mon_host: "mon1".into(),
-            keyrings: path(keyring),
-            has_other_key: false,
+            key: KeySource::Keyring(vec![path(keyring).into()]),
         };
+        let failure = |errno| Error::Os { op: "rados_connect", object: "client.lus.a".into(), errno };
+        let keyfile = Attempt { key: KeySource::Keyfile(path("none").into()), ..attempt("own") };
         let bare = || Attempt { mon_host: String::new(), ..attempt("own") };
         for (attempt, errno, expected) in [
             (attempt("none"), Errno::ENOENT, format!("there is no keyring at {} (write", path("none"))),
@@ -137,13 +123,13 @@ mod tests {
             (attempt("other"), Errno::EACCES, "auth a -o /var/lib/ceph/lus/ceph-a/keyring".to_owned()),
             (attempt("own"), Errno::EACCES, format!("refuse the key in the keyring {}", path("own"))),
             (attempt("own"), Errno::ETIMEDOUT, "at mon1 (check mon_host in /x/ceph.conf".to_owned()),
+            (keyfile, Errno::EACCES, "output of: ceph auth get-key client.lus.a".to_owned()),
             (bare(), Errno::ENOENT, "/x/ceph.conf has no mon_host".to_owned()),
             (Attempt { conf: None, ..bare() }, Errno::ENOENT, "there is no /etc/ceph/ceph.conf".to_owned()),
         ] {
-            let advice = attempt.explain(errno).unwrap();
+            let advice = attempt.explain(&failure(errno)).unwrap();
             assert!(advice.contains(&expected), "{advice}");
         }
-        assert_eq!(attempt("own").explain(Errno::ENOMEM), None);
-        assert_eq!(Attempt { has_other_key: true, ..attempt("none") }.explain(Errno::EACCES), None);
+        assert_eq!(attempt("own").explain(&failure(Errno::ENOMEM)), None);
     }
 }

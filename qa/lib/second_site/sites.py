@@ -12,6 +12,10 @@ from typing import Any
 import clusters
 import qa
 
+# isort: split
+import cluster as vstart  # clusters has added tools/lib to the path
+import procs
+
 POOL = "rbd"
 # rbd-mirror polls its peers every few seconds, and does so on a busy machine.
 MIRRORED_S = 180
@@ -30,7 +34,7 @@ class Site:
 
     def __init__(self, name: str, cluster: clusters.Cluster, folder: pathlib.Path) -> None:
         self.name, self.cluster, self.folder = name, cluster, folder
-        self.made = clusters.vstart.Cluster(cluster.dir)
+        self.made = vstart.Cluster(cluster.dir)
         self.mirror: subprocess.Popen[bytes] | None = None
 
     def ceph(self, *words: str | pathlib.Path) -> str:
@@ -59,7 +63,7 @@ class Site:
     def kill(self) -> None:
         """Ends the whole cluster at once."""
         self.stop_mirror()
-        clusters.procs.stop([self.made.process(name) for name in self.made.names()], 30, signal.SIGKILL)
+        procs.stop([self.made.process(name) for name in self.made.names()], 30, signal.SIGKILL)
 
     def mirror_snapshots(self, image: str) -> list[dict[str, Any]]:
         """The image's mirror snapshots, oldest first. The list is empty if the image does not exist."""

@@ -13,7 +13,7 @@ use lus_map::ok_to_stop::UnresponsiveDaemons;
 use lus_map::operation::Operation;
 use lus_map::{Change, ClientAddr, Epoch, Increment, InstanceKey, Lease, LusMap, Origin, Refusal, Timestamp};
 use lus_map_store::{MapStore, NotifyOutcome, RecordStore, StoreError};
-use lusd_ceph::{Cluster, ClusterOptions, Errno};
+use lusd_ceph::{Cluster, ClusterOptions, Errno, KeySource};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
@@ -469,9 +469,10 @@ impl Session {
 /// Connection errors, with a hint about the likely cause.
 pub(crate) async fn connect(global: &Global) -> Result<Cluster> {
     let options = options(global);
-    let name = options.name.clone();
-    let connected = waiting("the cluster's monitors", Cluster::connect(options)).await;
-    connected.map_err(|error| cannot_connect(&error, &name))
+    match waiting("the cluster's monitors", Cluster::connect(options.clone())).await {
+        Ok(cluster) => Ok(cluster),
+        Err(error) => Err(cannot_connect(&error, &options).await),
+    }
 }
 
 /// Builds the client options from `CEPH_ARGS`, overridden by the command line.
@@ -497,14 +498,16 @@ fn options(global: &Global) -> ClusterOptions {
     }
 }
 
-fn cannot_connect(error: &lusd_ceph::Error, name: &str) -> Failure {
-    let hint = match error.errno() {
-        Errno::ENOENT => "; check the configuration file (-c FILE) and the keyring (-k FILE)",
-        Errno::EACCES | Errno::EPERM => {
-            "; check that the keyring (-k FILE) exists, and has the key for this client name (-n NAME)"
+async fn cannot_connect(error: &lusd_ceph::Error, options: &ClusterOptions) -> Failure {
+    let name = &options.name;
+    let problem = KeySource::of(options).await.ok().and_then(|key| key.explain(name, error));
+    let hint = match (problem, error.errno()) {
+        (Some(problem), _) => {
+            format!("; {problem}; choose a keyring with -k FILE, and a client with -n NAME")
         }
-        Errno::ETIMEDOUT => "; no monitor answered",
-        _ => "",
+        (None, Errno::ENOENT) => "; check the configuration file (-c FILE)".to_owned(),
+        (None, Errno::ETIMEDOUT) => "; no monitor answered".to_owned(),
+        (None, _) => String::new(),
     };
     Failure::new(error.errno(), format!("cannot connect to the cluster as {name}: {error}{hint}"))
 }

@@ -16,12 +16,11 @@
 //! differ only in its caps, so it restarts only while all other daemons are up.
 
 use std::os::unix::fs::MetadataExt;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use lus_map::{Code, HealthSubject, caps, command};
-use lusd_ceph::{Cluster, ClusterOptions, Error};
+use lusd_ceph::{Cluster, ClusterOptions, Error, KeyProblem, KeySource};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, MissedTickBehavior};
 use tracing::{debug, info, warn};
@@ -42,39 +41,21 @@ const QUORUM_TIMEOUT: Duration = Duration::from_secs(10);
 /// The file from which librados reads the daemon's key.
 #[derive(Debug)]
 struct Keyring {
-    /// The candidate paths, in search order.
-    paths: Vec<PathBuf>,
-    is_keyfile: bool,
+    source: KeySource,
+    /// The daemon's client name.
+    name: String,
 }
 
 impl Keyring {
-    /// Finds the file as librados does. `configured` returns the value of a Ceph option.
-    fn new(options: &ClusterOptions, ceph_args: &str, configured: impl Fn(&str) -> String) -> Self {
-        let arguments = ceph_args.split_whitespace().chain(options.argv.iter().map(String::as_str));
-        let keyfile = keyfile_argument(arguments).map_or_else(|| configured("keyfile"), str::to_owned);
-        if !keyfile.is_empty() {
-            return Self { paths: vec![keyfile.into()], is_keyfile: true };
-        }
-        let paths = match &options.keyring {
-            Some(file) => vec![file.clone()],
-            None => configured("keyring")
-                .split([',', ';', ' '])
-                .filter(|name| !name.is_empty())
-                .map(PathBuf::from)
-                .collect(),
-        };
-        Self { paths, is_keyfile: false }
-    }
-
     /// Returns the section headers and key lines of the first readable keyring file.
     async fn keys(&self) -> Vec<String> {
-        for file in &self.paths {
+        for file in self.source.paths() {
             if lusd_ceph::check_config_file(file.as_ref()).is_ok()
                 && let Ok(text) = tokio::fs::read_to_string(file).await
             {
-                let is_key = |line: &&str| match self.is_keyfile {
-                    true => !line.is_empty(),
-                    false => line.starts_with("key") || line.starts_with('['),
+                let is_key = |line: &&str| match self.source {
+                    KeySource::Keyfile(_) => !line.is_empty(),
+                    _ => line.starts_with("key") || line.starts_with('['),
                 };
                 return text.lines().map(str::trim).filter(is_key).map(str::to_owned).collect();
             }
@@ -82,34 +63,20 @@ impl Keyring {
         Vec::new()
     }
 
+    /// Returns what is wrong with the key, if that is why a new client could not connect.
+    fn problem(&self, error: &Error) -> Option<KeyProblem> {
+        self.source.explain(&self.name, error)
+    }
+
     /// Returns whether the keyring is a bind mount of a file that has been replaced or removed.
     async fn is_unlinked(&self) -> bool {
-        for file in &self.paths {
+        for file in self.source.paths() {
             if let Ok(found) = tokio::fs::metadata(file).await {
                 return found.nlink() == 0;
             }
         }
         false
     }
-
-    /// Returns the keyring path for messages: the first file that exists, or else the first candidate.
-    fn display_path(&self) -> String {
-        let file = self.paths.iter().find(|file| file.exists()).or(self.paths.first());
-        file.map_or_else(|| "its keyring".to_owned(), |file| file.display().to_string())
-    }
-}
-
-/// Returns the last `--keyfile` of a command line. librados stores that file's content in the option `key`, and leaves
-/// the option `keyfile` empty.
-fn keyfile_argument<'a>(mut arguments: impl Iterator<Item = &'a str>) -> Option<&'a str> {
-    let mut found = None;
-    while let Some(argument) = arguments.next() {
-        found = match argument {
-            "--keyfile" | "-K" => arguments.next(),
-            _ => argument.strip_prefix("--keyfile=").or(found),
-        };
-    }
-    found
 }
 
 /// The requests with which the daemon tests its key.
@@ -124,13 +91,14 @@ trait Monitors {
 impl Reconnector {
     /// Resolves when a restart would give the daemon a new key, and this daemon may restart.
     pub(super) async fn until_key_changes(&self) -> EndReason {
-        let ceph_args = std::env::var("CEPH_ARGS").unwrap_or_default();
-        let keyring =
-            Keyring::new(&self.options, &ceph_args, |name| self.control.conf_get(name).unwrap_or_default());
-        let remedy = match keyring.is_keyfile {
-            true => command!("ceph auth get-key {}", self.options.name),
-            false => format!("{} -o -", caps::auth_command(&self.turn.me.id, &self.pool, &[])),
+        let source = KeySource::new(&self.options, |name| self.control.conf_get(name).unwrap_or_default());
+        let remedy = match source {
+            KeySource::Keyring(_) => {
+                format!("{} -o -", caps::auth_command(&self.turn.me.id, &self.pool, &[]))
+            }
+            _ => command!("ceph auth get-key {}", self.options.name),
         };
+        let keyring = Keyring { source, name: self.options.name.clone() };
         let (options, control) = (self.options.clone(), self.control.clone());
         let monitors = LiveMonitors { options, control, idle: Arc::new(Semaphore::new(1)) };
         wait_for_restart_slot(&keyring, &self.turn, &remedy, &monitors).await;
@@ -229,7 +197,12 @@ async fn until_changed(
                     return NewKey::Tested;
                 }
             }
-            Err(error) if is_key_error(&error) => {
+            Err(error) => {
+                let Some(problem) = keyring.problem(&error) else {
+                    // No monitor responded, so the key is neither confirmed nor rejected.
+                    debug!(%error, "cannot test the key");
+                    continue;
+                };
                 if is_unlinked && is_rejected_by_quorum(monitors).await && turn.acquire_if_redundant().await {
                     info!("the monitors reject the key, and the node has a newer keyring");
                     return NewKey::OnNode;
@@ -239,32 +212,27 @@ async fn until_changed(
                     debug!(%error, "the monitors reject the key");
                     continue;
                 }
-                let place = keyring.display_path();
-                let advice = match is_unlinked {
-                    true => {
+                let advice = match problem {
+                    _ if is_unlinked => {
                         "once cephadm has delivered the new key to the node, and the daemon is ok to stop, restart its \
                          container with ceph orch daemon restart"
                             .to_owned()
                     }
-                    false => format!("write the output of this command to that file: {remedy}"),
+                    KeyProblem::Unreadable(..) => "let the daemon's user, usually ceph, read that file".to_owned(),
+                    _ if keyring.source.paths().is_empty() => {
+                        format!("set it to the output of this command, and restart the daemon: {remedy}")
+                    }
+                    _ => format!("write the output of this command to that file: {remedy}"),
                 };
                 let text = format!(
-                    "the monitors refuse the key in {place}, and the daemon's old key will stop working within \
-                     hours; {advice} ({error})"
+                    "{problem}, and the daemon's old key will stop working within hours; {advice} ({error})"
                 );
                 if health_checks.raise(Code::DaemonKey, HealthSubject::Daemon, text.clone()) {
                     warn!("{text}");
                 }
             }
-            // No monitor responded, so the key is neither confirmed nor rejected.
-            Err(error) => debug!(%error, "cannot test the key"),
         }
     }
-}
-
-/// Returns whether the error means that the key is wrong, missing or unreadable.
-fn is_key_error(error: &Error) -> bool {
-    error.is_permission_denied() || error.is_not_found() || matches!(error, Error::UnreadableKey { .. })
 }
 
 #[cfg(test)]
@@ -272,6 +240,7 @@ mod tests {
     use std::cell::Cell;
     use std::fs::File;
     use std::os::fd::AsRawFd;
+    use std::path::PathBuf;
 
     use lus_map::change::daemon;
     use lusd_ceph::Errno;
@@ -342,10 +311,8 @@ mod tests {
         }
 
         fn keyring(&self) -> Keyring {
-            Keyring {
-                paths: vec![self.folder.path().join("elsewhere"), self.visible_file()],
-                is_keyfile: false,
-            }
+            let paths = vec![self.folder.path().join("elsewhere"), self.visible_file()];
+            Keyring { source: KeySource::Keyring(paths), name: "client.lus.a".into() }
         }
 
         async fn watch(&self) {
@@ -401,22 +368,6 @@ mod tests {
         }
     }
 
-    #[test]
-    fn keyfile_overrides_the_keyring_wherever_it_is_named() {
-        for (argv, ceph_args, in_conf, expected) in [
-            ("", "", "", "/keyring"),
-            ("", "", "/conf", "/conf"),
-            ("", "-K /env", "/conf", "/env"),
-            ("--keyfile /argv --debug-ms 1", "--keyfile=/env", "/conf", "/argv"),
-            ("--keyfile=/argv", "", "", "/argv"),
-        ] {
-            let mut options = ClusterOptions::new("client.lus.a");
-            options.keyring = Some("/keyring".into());
-            options.argv = argv.split_whitespace().map(str::to_owned).collect();
-            assert_eq!(Keyring::new(&options, ceph_args, |_| in_conf.to_owned()).display_path(), expected);
-        }
-    }
-
     #[tokio::test(start_paused = true)]
     async fn daemon_restarts_when_the_symlink_of_its_keyfile_is_swapped() {
         let (fixture, store) = (Fixture::new(), store().await);
@@ -429,7 +380,7 @@ mod tests {
         project("old");
         let me = register(&store, "a", 1).await;
         let restart = RollingRestart { store, me, health_checks: fixture.health_checks.clone() };
-        let keyfile = Keyring { paths: vec![fixture.file()], is_keyfile: true };
+        let keyfile = Keyring { source: KeySource::Keyfile(fixture.file()), ..fixture.keyring() };
         let mut watch = std::pin::pin!(wait_for_restart_slot(&keyfile, &restart, "", &fixture));
         assert!(!fixture.ends_within(&mut watch, 2 * KEY.interval).await);
         project("old");
@@ -454,7 +405,11 @@ mod tests {
         // A missing keyring file raises the warning too, because the daemon could not authenticate at its next start.
         std::fs::remove_file(fixture.file()).unwrap();
         assert!(!fixture.ends_within(&mut watch, REFUSED_MAX + 2 * KEY.interval).await);
-        assert!(fixture.reported().is_some());
+        assert!(fixture.reported().unwrap().contains("there is no keyring at /"));
+        std::fs::create_dir(fixture.file()).unwrap();
+        assert!(!fixture.ends_within(&mut watch, 2 * KEY.interval).await);
+        assert!(fixture.reported().unwrap().contains("cannot read the keyring /"));
+        std::fs::remove_dir(fixture.file()).unwrap();
         fixture.write("new");
         fixture.monitors.set("new");
         assert!(fixture.ends_within(&mut watch, 2 * KEY.interval).await);

@@ -1,0 +1,238 @@
+//! Where a client's cephx key comes from, and why it is unusable. librados returns only an error number and names no
+//! file. It even ignores a `--keyfile` that it cannot read.
+
+use std::fmt;
+use std::io::ErrorKind;
+use std::path::PathBuf;
+
+use crate::{Cluster, ClusterOptions, Errno, Error, Result, check_config_file};
+
+/// The length of the shortest key, an AES key, in base64.
+const KEY_CHARS_MIN: usize = 40;
+
+/// The place from which librados reads a client's key.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum KeySource {
+    /// The option `key`.
+    Option {
+        /// Whether its value has the form of a key.
+        is_well_formed: bool,
+    },
+    /// A file that contains only the key.
+    Keyfile(PathBuf),
+    /// The first of these files that can be opened.
+    Keyring(Vec<PathBuf>),
+}
+
+/// What is wrong with a key. Each variant has the place for a message, such as "the keyring /etc/ceph/keyring".
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum KeyProblem {
+    /// None of the files exists.
+    Missing(String),
+    /// The file exists, and this is why it cannot be read.
+    Unreadable(String, String),
+    /// The keyring has no entry for this client name.
+    NoEntry(String, String),
+    /// librados cannot decode the key.
+    Damaged(String),
+    /// The monitors do not accept the key.
+    Refused(String),
+}
+
+impl fmt::Display for KeyProblem {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Missing(place) => write!(f, "there is no {place}"),
+            Self::Unreadable(place, why) => write!(f, "cannot read {place}: {why}"),
+            Self::NoEntry(place, name) => write!(f, "{place} has no key for {name}"),
+            Self::Damaged(place) => write!(f, "Ceph's libraries cannot decode {place}"),
+            Self::Refused(place) => write!(f, "the monitors refuse the key in {place}"),
+        }
+    }
+}
+
+impl KeySource {
+    /// Finds the source in librados' order. `configured` returns the value of a Ceph option.
+    pub fn new(options: &ClusterOptions, configured: impl Fn(&str) -> String) -> Self {
+        Self::with_ceph_args(options, &std::env::var("CEPH_ARGS").unwrap_or_default(), configured)
+    }
+
+    fn with_ceph_args(
+        options: &ClusterOptions,
+        ceph_args: &str,
+        configured: impl Fn(&str) -> String,
+    ) -> Self {
+        let arguments = ceph_args.split_whitespace().chain(options.argv.iter().map(String::as_str));
+        if let Some(file) = keyfile_argument(arguments).filter(|file| *file != "-") {
+            return Self::Keyfile(file.into());
+        }
+        let (key, keyfile) = (configured("key"), configured("keyfile"));
+        if !key.is_empty() {
+            Self::Option { is_well_formed: is_well_formed(&key) }
+        } else if !keyfile.is_empty() {
+            Self::Keyfile(keyfile.into())
+        } else if let Some(file) = &options.keyring {
+            Self::Keyring(vec![file.clone()])
+        } else {
+            let list = configured("keyring");
+            Self::Keyring(
+                list.split([',', ';', ' ']).filter(|name| !name.is_empty()).map(Into::into).collect(),
+            )
+        }
+    }
+
+    /// The source of a client that has not connected.
+    ///
+    /// # Errors
+    /// As [`Cluster::connect`] for a bad configuration.
+    pub async fn of(options: &ClusterOptions) -> Result<Self> {
+        const NAMES: [&str; 3] = ["key", "keyfile", "keyring"];
+        let values = Cluster::configured(options.clone(), NAMES).await?;
+        let value = |name: &str| NAMES.iter().zip(&values).find(|(known, _)| **known == name);
+        Ok(Self::new(options, |name| value(name).map(|(_, value)| value.clone()).unwrap_or_default()))
+    }
+
+    /// The candidate files, in search order.
+    pub fn paths(&self) -> &[PathBuf] {
+        match self {
+            Self::Option { .. } => &[],
+            Self::Keyfile(path) => std::slice::from_ref(path),
+            Self::Keyring(paths) => paths,
+        }
+    }
+
+    /// Says what is wrong with the key of the client `name`, which could not connect. Returns `None` if the error has
+    /// another cause. Reads the files.
+    pub fn explain(&self, name: &str, error: &Error) -> Option<KeyProblem> {
+        let is_undecodable = match error {
+            Error::UnreadableKey { .. } => true,
+            Error::Os { op: "rados_connect", errno, .. } if *errno != Errno::ETIMEDOUT => false,
+            _ => return None,
+        };
+        match self.locate(name) {
+            // A file that is no keyring at all has no entry either.
+            Ok(place) | Err(KeyProblem::NoEntry(place, _)) if is_undecodable => {
+                Some(KeyProblem::Damaged(place))
+            }
+            Ok(place) => error.is_permission_denied().then_some(KeyProblem::Refused(place)),
+            Err(problem) => Some(problem),
+        }
+    }
+
+    /// Returns the place that has the key.
+    fn locate(&self, name: &str) -> std::result::Result<String, KeyProblem> {
+        let kind = match self {
+            Self::Option { is_well_formed } => {
+                let place = "the option key".to_owned();
+                return if *is_well_formed { Ok(place) } else { Err(KeyProblem::Damaged(place)) };
+            }
+            Self::Keyfile(_) => "keyfile",
+            Self::Keyring(_) => "keyring",
+        };
+        let (entry, mut unreadable) = (format!("[{name}]"), None);
+        for path in self.paths() {
+            let place = format!("the {kind} {}", path.display());
+            let read =
+                check_config_file(path).map_err(std::io::Error::other).and_then(|()| std::fs::read(path));
+            match read.map(|raw| String::from_utf8_lossy(&raw).into_owned()) {
+                Ok(text) if matches!(self, Self::Keyfile(_)) => {
+                    return if is_well_formed(&text) { Ok(place) } else { Err(KeyProblem::Damaged(place)) };
+                }
+                Ok(text) if text.lines().any(|line| line.trim() == entry) => return Ok(place),
+                Ok(_) => return Err(unreadable.unwrap_or(KeyProblem::NoEntry(place, name.to_owned()))),
+                Err(error) if error.kind() == ErrorKind::NotFound => {}
+                Err(error) => {
+                    unreadable.get_or_insert(KeyProblem::Unreadable(place, error.to_string()));
+                }
+            }
+        }
+        let tried: Vec<_> = self.paths().iter().map(|path| path.display().to_string()).collect();
+        Err(unreadable.unwrap_or_else(|| KeyProblem::Missing(format!("{kind} at {}", tried.join(", ")))))
+    }
+}
+
+/// Whether `key` is base64 of a possible length. Ceph skips line feeds, but no other white space.
+fn is_well_formed(key: &str) -> bool {
+    let key = key.replace('\n', "");
+    let is_base64 = |byte: u8| byte.is_ascii_alphanumeric() || b"+/-_=".contains(&byte);
+    key.len() >= KEY_CHARS_MIN && key.len().is_multiple_of(4) && key.bytes().all(is_base64)
+}
+
+/// Returns the last `--keyfile` of a command line. librados stores that file's content in the option `key`, and leaves
+/// the option `keyfile` empty.
+fn keyfile_argument<'a>(mut arguments: impl Iterator<Item = &'a str>) -> Option<&'a str> {
+    let mut found = None;
+    while let Some(argument) = arguments.next() {
+        found = match argument {
+            "--keyfile" | "-K" => arguments.next(),
+            _ => argument.strip_prefix("--keyfile=").or(found),
+        };
+    }
+    found
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const KEY: &str = "AQAAAAAAAAAAABAAAAAAAAAAAAAAAAAAAAAAAA==";
+
+    fn failure(errno: Errno) -> Error {
+        Error::Os { op: "rados_connect", object: "client.a".into(), errno }
+    }
+
+    #[test]
+    fn sources_take_precedence_as_in_librados() {
+        let source = |ceph_args: &str, argv: &str, set: &[(&str, &str)]| {
+            let mut options = ClusterOptions::new("client.a");
+            options.argv = argv.split_whitespace().map(str::to_owned).collect();
+            let value = |name: &str| set.iter().find(|(option, _)| *option == name).map(|(_, value)| *value);
+            KeySource::with_ceph_args(&options, ceph_args, |name| value(name).unwrap_or_default().to_owned())
+        };
+        let all = [("keyring", "/a,/b"), ("keyfile", "/f"), ("key", KEY)];
+        assert_eq!(source("", "", &all[..1]), KeySource::Keyring(vec!["/a".into(), "/b".into()]));
+        assert_eq!(source("", "", &all[..2]), KeySource::Keyfile("/f".into()));
+        assert_eq!(source("", "", &all), KeySource::Option { is_well_formed: true });
+        for (ceph_args, argv) in
+            [("-K /k", ""), ("--keyfile=/e", "--keyfile /k --debug-ms 1"), ("", "--keyfile=/k")]
+        {
+            assert_eq!(source(ceph_args, argv, &all), KeySource::Keyfile("/k".into()));
+        }
+    }
+
+    #[test]
+    fn each_problem_names_its_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = |name: &str| dir.path().join(name);
+        std::fs::write(path("own"), format!("[client.a]\n\tkey = {KEY}\n")).unwrap();
+        std::fs::write(path("other"), format!("[client.ab]\n\tkey = {KEY}\n")).unwrap();
+        std::fs::write(path("key"), format!("{KEY}\n")).unwrap();
+        std::fs::create_dir(path("folder")).unwrap();
+        let keyring = |names: &[&str]| KeySource::Keyring(names.iter().map(|name| path(name)).collect());
+        let keyfile = |name: &str| KeySource::Keyfile(path(name));
+        let undecodable = || Error::UnreadableKey { name: "client.a".into() };
+        for (source, error, expected) in [
+            (keyring(&["x", "y"]), failure(Errno::ENOENT), "there is no keyring at /x, /y"),
+            (keyring(&["folder", "other"]), failure(Errno::ENOENT), "cannot read the keyring /folder: "),
+            (
+                keyring(&["other", "own"]),
+                failure(Errno::EACCES),
+                "the keyring /other has no key for client.a",
+            ),
+            (
+                keyring(&["x", "own"]),
+                failure(Errno::EACCES),
+                "the monitors refuse the key in the keyring /own",
+            ),
+            (keyring(&["key"]), undecodable(), "Ceph's libraries cannot decode the keyring /key"),
+            (keyfile("x"), failure(Errno::EACCES), "there is no keyfile at /x"),
+            (keyfile("own"), failure(Errno::EINVAL), "Ceph's libraries cannot decode the keyfile /own"),
+            (keyfile("key"), failure(Errno::EPERM), "the monitors refuse the key in the keyfile /key"),
+        ] {
+            let text = source.explain("client.a", &error).unwrap().to_string();
+            assert!(text.replace(dir.path().to_str().unwrap(), "").starts_with(expected), "{text}");
+        }
+        assert_eq!(keyring(&["x"]).explain("client.a", &failure(Errno::ETIMEDOUT)), None);
+        assert_eq!(keyfile("key").explain("client.a", &failure(Errno::EINVAL)), None);
+    }
+}
