@@ -57,6 +57,7 @@ EXTRA: dict[str, tuple[Group, ...]] = {
     "portal-networks": ({"nftables": "nft"},),
     "refused-write": (packages.VM,),
     "measure": (packages.VM,),
+    "ocfs2": (packages.VM,),
     "released": ({"openssl": "openssl"},),
     "revocation": (_REST_API,),
     "withdrawn-keys": ({"openssl": "openssl"},),

@@ -24,7 +24,7 @@ PACKAGES = (
 ).split()
 # In forky, linux-base-VERSION has the kernel's list of built-in modules.
 KERNEL_BASE = re.compile(r"linux-base-\d")
-MODULES = [*base.FIRST_MODULES, *base.MODULES, "tls"]
+MODULES = [*base.FIRST_MODULES, *base.MODULES, "tls", "ocfs2", "ocfs2_dlmfs", "ocfs2_stack_o2cb"]
 # depmod would spend most of its time on these directories.
 UNUSED_MODULES = ("sound", "drivers/gpu", "drivers/iio", "drivers/media", "drivers/net/ethernet", "drivers/net/wireless")
 # /init has done the rest, and each further unit takes seconds under emulation.
