@@ -58,7 +58,7 @@ def task(ctx: Any, config: dict[str, Any] | None) -> None:
 
 def _upload(remote: Any, folder: str) -> None:
     remote.run(args=["mkdir", "-p", "--", f"{folder}/qa/lib/admin_model", f"{folder}/qa/lib/rest_api", f"{folder}/qa/clients"])
-    modules = [QA / "lib" / f"{name}.py" for name in ("qa", "nvme_host", "nvme_tls", "rest_api/__init__", "rest_api/rest", "c_sources")]
+    modules = [QA / "lib" / f"{name}.py" for name in ("qa", "initiator", "nvme_host", "nvme_tls", "rest_api/__init__", "rest_api/rest", "c_sources")]
     for path in [*modules, *(QA / "lib" / "admin_model").glob("*.py"), *c_sources.of("session")]:
         remote.write_file(f"{folder}/qa/{path.relative_to(QA)}", path.read_bytes())
 
