@@ -20,7 +20,7 @@ use crate::{
     ClientAddr, ClusterOptions, Errno, Error, Pool, Result,
     config_file::check_config_files,
     error::{blocking, blocking_untracked, check, cstring, name_cstring},
-    options::{IMAGE_SAFETY, MISSING_IN_OLD_RELEASES, READ_AHEAD, THROTTLES},
+    options::{DEFAULTS, IMAGE_SAFETY, MISSING_IN_OLD_RELEASES, THROTTLES},
     pending::Pending,
     reaper,
 };
@@ -391,9 +391,10 @@ fn configure(handle: &Handle, options: &ClusterOptions) -> Result<()> {
         for option in THROTTLES {
             conf_set(handle, option, c"0")?;
         }
-        let (option, ceph_default, ours) = READ_AHEAD;
-        if conf_get(handle.0, option).is_ok_and(|found| found == ceph_default) {
-            conf_set(handle, option, ours)?;
+        for (option, ceph_default, ours) in DEFAULTS {
+            if conf_get(handle.0, option).is_ok_and(|found| found == ceph_default) {
+                conf_set(handle, option, ours)?;
+            }
         }
     }
     Ok(())

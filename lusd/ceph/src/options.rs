@@ -39,10 +39,16 @@ pub(crate) const MISSING_IN_OLD_RELEASES: [&str; 1] = ["rados_replica_read_polic
 /// indefinitely. Callers enforce their own bounds: the daemon has its buffer pool and command windows.
 pub(crate) const THROTTLES: [&str; 2] = ["objecter_inflight_ops", "objecter_inflight_op_bytes"];
 
-/// The messenger's read-ahead size for image I/O: the option name, Ceph's default and our default. With Ceph's default,
-/// the reply to a 4 KiB read takes several system calls; with ours, one call reads several replies. A non-default value
-/// from the configuration file or command line is kept.
-pub(crate) const READ_AHEAD: (&str, &str, &CStr) = ("ms_tcp_prefetch_max_size", "4096", c"32768");
+/// The options whose defaults we replace for image I/O: the name, Ceph's default and ours. A non-default value from the
+/// configuration file or command line is kept.
+///
+/// - `ms_tcp_prefetch_max_size`: with Ceph's default, the reply to a 4 KiB read takes several system calls. With ours,
+///   one call reads several replies.
+/// - `rbd_journal_max_payload_bytes`: librbd splits a write into journal entries of this size, of which 44 bytes are a
+///   header. If the owner dies between two entries, the replay applies only the first. With Ceph's default, that would
+///   tear a sector.
+pub(crate) const DEFAULTS: [(&str, &str, &CStr); 2] =
+    [("ms_tcp_prefetch_max_size", "4096", c"32768"), ("rbd_journal_max_payload_bytes", "16384", c"16428")];
 
 /// Settings for [`Cluster::connect`](crate::Cluster::connect). Later sources override earlier ones: the configuration
 /// file, `CEPH_ARGS`, `argv`, `keyring`, `options`, `monitors`.

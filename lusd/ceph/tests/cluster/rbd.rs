@@ -130,6 +130,30 @@ async fn snapshots_and_clones_are_listed_and_flatten_and_rollback_take_effect() 
     }
 }
 
+/// A replay may end after any entry.
+#[tokio::test]
+async fn journal_entries_of_a_write_contain_whole_blocks() {
+    const FILL: u8 = 0x5a;
+    const LEN: usize = 256 << 10;
+    let (pool, name, w) = (pool().await, unique("journal"), Waiter::new());
+    let features = Some(Features::EXCLUSIVE_LOCK | Features::JOURNALING);
+    pool.create_image(&name, MIB, CreateOptions { features, ..CreateOptions::default() }).await.unwrap();
+    let image = Image::open(&pool, &name, OpenMode::ReadWrite).await.unwrap();
+    image.lock_acquire().await.unwrap();
+    write(&w, &image, 0, vec![FILL; LEN]).await.unwrap();
+
+    let mut pieces = Vec::new();
+    for number in 0..4 {
+        let object = format!("journal_data.{}.{}.{number}", pool.id(), image.id());
+        let entries = pool.read(&object, lusd_ceph::ReadOp::new().read(0, LEN)).await.unwrap().data;
+        // A header may contain the fill byte by chance.
+        pieces.extend(entries.split(|byte| *byte != FILL).map(<[u8]>::len).filter(|len| *len > 16));
+    }
+    remove(&pool, image).await;
+    assert_eq!(pieces.iter().sum::<usize>(), LEN);
+    assert!(pieces.iter().all(|len| len % 4096 == 0), "{pieces:?}");
+}
+
 #[tokio::test]
 async fn image_can_be_created_listed_resized_and_removed() {
     let pool = pool().await;
