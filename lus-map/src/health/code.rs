@@ -94,7 +94,7 @@ codes! {
     DaemonCaps "LUS_DAEMON_CAPS" Err, "1 daemon lacks capabilities", "{} daemons lack capabilities",
         "a daemon's cephx user lacks capabilities that the daemon needs", "run lus daemon auth ID to add the missing capabilities";
     DaemonKey "LUS_DAEMON_KEY" Warn, "1 daemon has a key that the monitors refuse", "{} daemons have keys that the monitors refuse",
-        "the monitors reject the key in a daemon's keyring; the daemon keeps running on its old key for a few hours", "update the daemon's keyring with the \
+        "a daemon's key is refused, missing or unreadable; the daemon keeps running on its old key for a few hours", "update the daemon's keyring with the \
          output of lus daemon auth ID -o -; under cephadm, restart its container when it is ok to stop";
     DaemonTurn "LUS_DAEMON_TURN" Warn, "1 daemon is waiting to restart", "{} daemons are waiting to restart",
         "a daemon must restart to use its new key or capabilities, but has waited several minutes for a safe time to restart", "start the daemon named by lus health \

@@ -151,10 +151,15 @@ impl Cluster {
         if connected.as_ref().is_err_and(|error| monitors.is_none() || error.errno() == Errno::ETIMEDOUT) {
             options.monitors.record_failure(monitors.is_none());
         }
+        let configured = |option: &str| conf_get(handle.0, option).unwrap_or_default();
         connected.map_err(|error| match error.errno() {
             Errno::EIO => Error::UnreadableKey { name: options.name.clone() },
-            // librados 20.2 also returns ENOENT for a key that it cannot decode.
-            Errno::ENOENT if has_key(&handle, &options.name) => {
+            // librados 20.2 also returns ENOENT for a key that it cannot decode, and every version does so if it
+            // knows no monitor.
+            Errno::ENOENT
+                if !configured("mon_host").is_empty()
+                    && crate::KeySource::new(options, configured).has_doubtful_key(&options.name) =>
+            {
                 Error::UnreadableKey { name: options.name.clone() }
             }
             _ => error,
@@ -470,16 +475,6 @@ fn conf_get(handle: sys::rados_t, option: &str) -> Result<String> {
         check("rados_conf_get", option, rc)?;
         return text(&buf).ok_or_else(|| Error::Malformed { object: option.into(), what: "option value" });
     }
-}
-
-/// Returns true if a keyring in the client's search path has an entry for `name`.
-fn has_key(handle: &Handle, name: &str) -> bool {
-    let keyrings = conf_get(handle.0, "keyring").unwrap_or_default();
-    let entry = format!("[{name}]");
-    let has_entry = |path: &str| {
-        std::fs::read_to_string(path).is_ok_and(|text| text.lines().any(|line| line.trim() == entry))
-    };
-    keyrings.split([',', ';', ' ']).any(has_entry)
 }
 
 fn address(handle: &Handle) -> Result<ClientAddr> {

@@ -3,20 +3,20 @@
 
 use std::fmt;
 use std::io::ErrorKind;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-use crate::{Cluster, ClusterOptions, Errno, Error, Result, check_config_file};
+use crate::{Cluster, ClusterOptions, Error, Result, check_config_file};
 
-/// The length of the shortest key, an AES key, in base64.
-const KEY_CHARS_MIN: usize = 40;
+/// The length of an AES key in base64.
+const AES_KEY_CHARS: usize = 40;
 
 /// The place from which librados reads a client's key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum KeySource {
     /// The option `key`.
     Option {
-        /// Whether its value has the form of a key.
-        is_well_formed: bool,
+        /// Whether its value has the form of an AES key.
+        is_aes: bool,
     },
     /// A file that contains only the key.
     Keyfile(PathBuf),
@@ -45,7 +45,9 @@ impl fmt::Display for KeyProblem {
             Self::Missing(place) => write!(f, "there is no {place}"),
             Self::Unreadable(place, why) => write!(f, "cannot read {place}: {why}"),
             Self::NoEntry(place, name) => write!(f, "{place} has no key for {name}"),
-            Self::Damaged(place) => write!(f, "Ceph's libraries cannot decode {place}"),
+            Self::Damaged(place) => {
+                write!(f, "Ceph's libraries cannot decode {place}: the key is damaged, or too new for them")
+            }
             Self::Refused(place) => write!(f, "the monitors refuse the key in {place}"),
         }
     }
@@ -68,7 +70,7 @@ impl KeySource {
         }
         let (key, keyfile) = (configured("key"), configured("keyfile"));
         if !key.is_empty() {
-            Self::Option { is_well_formed: is_well_formed(&key) }
+            Self::Option { is_aes: is_aes(&key) }
         } else if !keyfile.is_empty() {
             Self::Keyfile(keyfile.into())
         } else if let Some(file) = &options.keyring {
@@ -104,42 +106,47 @@ impl KeySource {
     /// Says what is wrong with the key of the client `name`, which could not connect. Returns `None` if the error has
     /// another cause. Reads the files.
     pub fn explain(&self, name: &str, error: &Error) -> Option<KeyProblem> {
-        let is_undecodable = match error {
-            Error::UnreadableKey { .. } => true,
-            Error::Os { op: "rados_connect", errno, .. } if *errno != Errno::ETIMEDOUT => false,
-            _ => return None,
-        };
-        match self.locate(name) {
+        if !matches!(error, Error::UnreadableKey { .. } | Error::Os { op: "rados_connect", .. }) {
+            return None;
+        }
+        let is_keyring = matches!(self, Self::Keyring(_));
+        match (error.errno().raw(), self.locate(name)) {
             // A file that is no keyring at all has no entry either.
-            Ok(place) | Err(KeyProblem::NoEntry(place, _)) if is_undecodable => {
+            (libc::EIO, Ok((place, _)) | Err(KeyProblem::NoEntry(place, _))) => {
                 Some(KeyProblem::Damaged(place))
             }
-            Ok(place) => error.is_permission_denied().then_some(KeyProblem::Refused(place)),
-            Err(problem) => Some(problem),
+            (libc::EINVAL, Ok((place, false))) if !is_keyring => Some(KeyProblem::Damaged(place)),
+            (libc::EACCES | libc::EPERM, Ok((place, _))) => Some(KeyProblem::Refused(place)),
+            (libc::EACCES | libc::EPERM | libc::ENOENT | libc::EISDIR | libc::ENOTDIR | libc::EIO, found) => {
+                found.err()
+            }
+            _ => None,
         }
     }
 
-    /// Returns the place that has the key.
-    fn locate(&self, name: &str) -> std::result::Result<String, KeyProblem> {
+    /// Whether there is a key for `name` which some versions of librados cannot decode.
+    pub(crate) fn has_doubtful_key(&self, name: &str) -> bool {
+        matches!(self.locate(name), Ok((_, false)))
+    }
+
+    /// Returns the place that has the key, and whether that is an AES key.
+    fn locate(&self, name: &str) -> std::result::Result<(String, bool), KeyProblem> {
         let kind = match self {
-            Self::Option { is_well_formed } => {
-                let place = "the option key".to_owned();
-                return if *is_well_formed { Ok(place) } else { Err(KeyProblem::Damaged(place)) };
-            }
+            Self::Option { is_aes } => return Ok(("the option key".to_owned(), *is_aes)),
             Self::Keyfile(_) => "keyfile",
             Self::Keyring(_) => "keyring",
         };
-        let (entry, mut unreadable) = (format!("[{name}]"), None);
+        let mut unreadable = None;
         for path in self.paths() {
             let place = format!("the {kind} {}", path.display());
-            let read =
-                check_config_file(path).map_err(std::io::Error::other).and_then(|()| std::fs::read(path));
-            match read.map(|raw| String::from_utf8_lossy(&raw).into_owned()) {
-                Ok(text) if matches!(self, Self::Keyfile(_)) => {
-                    return if is_well_formed(&text) { Ok(place) } else { Err(KeyProblem::Damaged(place)) };
+            match read(path) {
+                Ok(text) if matches!(self, Self::Keyfile(_)) => return Ok((place, is_aes(&text))),
+                Ok(text) => {
+                    return match key_in_keyring(&text, name) {
+                        Some(key) => Ok((place, is_aes(key))),
+                        None => Err(unreadable.unwrap_or(KeyProblem::NoEntry(place, name.to_owned()))),
+                    };
                 }
-                Ok(text) if text.lines().any(|line| line.trim() == entry) => return Ok(place),
-                Ok(_) => return Err(unreadable.unwrap_or(KeyProblem::NoEntry(place, name.to_owned()))),
                 Err(error) if error.kind() == ErrorKind::NotFound => {}
                 Err(error) => {
                     unreadable.get_or_insert(KeyProblem::Unreadable(place, error.to_string()));
@@ -151,11 +158,28 @@ impl KeySource {
     }
 }
 
-/// Whether `key` is base64 of a possible length. Ceph skips line feeds, but no other white space.
-fn is_well_formed(key: &str) -> bool {
+/// Reads only a regular file, because opening a pipe again could block.
+fn read(path: &Path) -> std::io::Result<String> {
+    if !std::fs::metadata(path)?.is_file() {
+        return Err(std::io::Error::other("it is not a regular file"));
+    }
+    check_config_file(path).map_err(std::io::Error::other)?;
+    Ok(String::from_utf8_lossy(&std::fs::read(path)?).into_owned())
+}
+
+fn key_in_keyring<'a>(text: &'a str, name: &str) -> Option<&'a str> {
+    let header = format!("[{name}]");
+    let lines = text.lines().map(str::trim).skip_while(|line| *line != header).skip(1);
+    let mut options = lines.take_while(|line| !line.starts_with('[')).filter_map(|line| line.split_once('='));
+    options.find(|(option, _)| option.trim() == "key").map(|(_, key)| key.trim())
+}
+
+/// Whether `key` has the form of an AES key, which every librados can decode. Ceph skips line feeds, but no other white
+/// space.
+fn is_aes(key: &str) -> bool {
     let key = key.replace('\n', "");
     let is_base64 = |byte: u8| byte.is_ascii_alphanumeric() || b"+/-_=".contains(&byte);
-    key.len() >= KEY_CHARS_MIN && key.len().is_multiple_of(4) && key.bytes().all(is_base64)
+    key.len() == AES_KEY_CHARS && key.starts_with("AQ") && key.ends_with("==") && key.bytes().all(is_base64)
 }
 
 /// Returns the last `--keyfile` of a command line. librados stores that file's content in the option `key`, and leaves
@@ -174,6 +198,7 @@ fn keyfile_argument<'a>(mut arguments: impl Iterator<Item = &'a str>) -> Option<
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::Errno;
 
     const KEY: &str = "AQAAAAAAAAAAABAAAAAAAAAAAAAAAAAAAAAAAA==";
 
@@ -192,7 +217,7 @@ mod tests {
         let all = [("keyring", "/a,/b"), ("keyfile", "/f"), ("key", KEY)];
         assert_eq!(source("", "", &all[..1]), KeySource::Keyring(vec!["/a".into(), "/b".into()]));
         assert_eq!(source("", "", &all[..2]), KeySource::Keyfile("/f".into()));
-        assert_eq!(source("", "", &all), KeySource::Option { is_well_formed: true });
+        assert_eq!(source("", "", &all), KeySource::Option { is_aes: true });
         for (ceph_args, argv) in
             [("-K /k", ""), ("--keyfile=/e", "--keyfile /k --debug-ms 1"), ("", "--keyfile=/k")]
         {
@@ -207,6 +232,8 @@ mod tests {
         std::fs::write(path("own"), format!("[client.a]\n\tkey = {KEY}\n")).unwrap();
         std::fs::write(path("other"), format!("[client.ab]\n\tkey = {KEY}\n")).unwrap();
         std::fs::write(path("key"), format!("{KEY}\n")).unwrap();
+        std::fs::write(path("newer"), KEY.replace("AQ", "Ag")).unwrap();
+        std::fs::write(path("keyless"), format!("[client.a]\n[client.b]\nkey = {KEY}\n")).unwrap();
         std::fs::create_dir(path("folder")).unwrap();
         let keyring = |names: &[&str]| KeySource::Keyring(names.iter().map(|name| path(name)).collect());
         let keyfile = |name: &str| KeySource::Keyfile(path(name));
@@ -225,6 +252,8 @@ mod tests {
                 "the monitors refuse the key in the keyring /own",
             ),
             (keyring(&["key"]), undecodable(), "Ceph's libraries cannot decode the keyring /key"),
+            (keyring(&["keyless"]), failure(Errno::EACCES), "the keyring /keyless has no key for client.a"),
+            (keyfile("newer"), failure(Errno::EINVAL), "Ceph's libraries cannot decode the keyfile /newer"),
             (keyfile("x"), failure(Errno::EACCES), "there is no keyfile at /x"),
             (keyfile("own"), failure(Errno::EINVAL), "Ceph's libraries cannot decode the keyfile /own"),
             (keyfile("key"), failure(Errno::EPERM), "the monitors refuse the key in the keyfile /key"),
@@ -233,6 +262,9 @@ mod tests {
             assert!(text.replace(dir.path().to_str().unwrap(), "").starts_with(expected), "{text}");
         }
         assert_eq!(keyring(&["x"]).explain("client.a", &failure(Errno::ETIMEDOUT)), None);
+        assert_eq!(keyring(&["x"]).explain("client.a", &failure(Errno::EINVAL)), None);
+        assert_eq!(keyring(&["own"]).explain("client.a", &failure(Errno::ENOENT)), None);
+        assert!(!keyring(&["own"]).has_doubtful_key("client.a"));
         assert_eq!(keyfile("key").explain("client.a", &failure(Errno::EINVAL)), None);
     }
 }

@@ -60,14 +60,29 @@ impl Attempt {
         if self.conf.is_none() && self.mon_host.is_empty() {
             return Some(format!("there is no /etc/ceph/{}.conf ({remedy})", self.cluster));
         }
-        match self.key.explain(&self.name, error) {
+        match self.key.explain(&self.name, error).map(|problem| self.with_own_keyring(problem)) {
             Some(problem) => Some(format!("{problem} ({})", self.remedy(&problem))),
             None => self.mon_host.is_empty().then(|| format!("{source} has no mon_host ({remedy})")),
         }
     }
 
+    fn own_keyring(&self) -> PathBuf {
+        format!("/var/lib/ceph/lus/{}-{}/keyring", self.cluster, self.id).into()
+    }
+
+    /// The daemon leaves the search to librados if it cannot see its own keyring, for example in a closed directory.
+    fn with_own_keyring(&self, problem: KeyProblem) -> KeyProblem {
+        let own = self.own_keyring();
+        match (&problem, own.try_exists()) {
+            (KeyProblem::Missing(_), Err(error)) if self.key.paths().len() > 1 => {
+                KeyProblem::Unreadable(format!("the keyring {}", own.display()), error.to_string())
+            }
+            _ => problem,
+        }
+    }
+
     fn remedy(&self, problem: &KeyProblem) -> String {
-        let own = PathBuf::from(format!("/var/lib/ceph/lus/{}-{}/keyring", self.cluster, self.id));
+        let own = self.own_keyring();
         let write = |path: &Path| {
             format!("write it with: {}", command!("lus daemon auth {} -o {}", self.id, path.display()))
         };

@@ -78,8 +78,11 @@ pub(super) fn tls(cert: &Path, key: &Path) -> Result<TlsAcceptor> {
     let certs: std::result::Result<Vec<_>, _> =
         CertificateDer::pem_slice_iter(&text::decoded(&cert_pem)).collect();
     let certs = certs.map_err(|error| bad(cert)(&error))?;
-    let private =
-        PrivateKeyDer::from_pem_slice(&text::decoded(&key_pem)).map_err(|error| bad(key)(&error))?;
+    if certs.is_empty() {
+        return Err(bad(cert)(&"there is no certificate in PEM format"));
+    }
+    let private = PrivateKeyDer::from_pem_slice(&text::decoded(&key_pem))
+        .map_err(|error| bad(key)(&format!("there is no unencrypted private key in PEM format ({error})")))?;
     #[expect(
         deprecated,
         reason = "ring has no post-quantum key exchange; the provider that has one is a large library in C"
@@ -88,7 +91,8 @@ pub(super) fn tls(cert: &Path, key: &Path) -> Result<TlsAcceptor> {
     let config = ServerConfig::builder_with_provider(Arc::new(provider))
         .with_safe_default_protocol_versions()
         .and_then(|config| config.with_no_client_auth().with_single_cert(certs, private));
-    Ok(TlsAcceptor::from(Arc::new(config.map_err(|error| bad(cert)(&error))?)))
+    let unusable = |error| bad(cert)(&format!("cannot be used with the key {}: {error}", key.display()));
+    Ok(TlsAcceptor::from(Arc::new(config.map_err(unusable)?)))
 }
 
 /// State shared by all connections.

@@ -500,12 +500,15 @@ fn options(global: &Global) -> ClusterOptions {
 
 async fn cannot_connect(error: &lusd_ceph::Error, options: &ClusterOptions) -> Failure {
     let name = &options.name;
-    let problem = KeySource::of(options).await.ok().and_then(|key| key.explain(name, error));
-    let hint = match (problem, error.errno()) {
-        (Some(problem), _) => {
-            format!("; {problem}; choose a keyring with -k FILE, and a client with -n NAME")
+    let key = KeySource::of(options).await.ok();
+    let hint = match (key.as_ref().and_then(|key| key.explain(name, error)), error.errno()) {
+        (Some(problem), _) if matches!(key, Some(KeySource::Keyring(_))) => {
+            format!(
+                "; {problem}; check the configuration file (-c FILE), the keyring (-k FILE) and the name (-n NAME)"
+            )
         }
-        (None, Errno::ENOENT) => "; check the configuration file (-c FILE)".to_owned(),
+        (Some(problem), _) => format!("; {problem}"),
+        (None, Errno::ENOENT) => "; check the configuration file (-c FILE) and its mon_host".to_owned(),
         (None, Errno::ETIMEDOUT) => "; no monitor answered".to_owned(),
         (None, _) => String::new(),
     };

@@ -68,6 +68,22 @@ impl Keyring {
         self.source.explain(&self.name, error)
     }
 
+    /// `remedy` is the command that prints the right key.
+    fn advice(&self, problem: &KeyProblem, is_unlinked: bool, remedy: &str) -> String {
+        match problem {
+            _ if is_unlinked => {
+                "once cephadm has delivered the new key to the node, and the daemon is ok to stop, restart its \
+                 container with ceph orch daemon restart"
+                    .to_owned()
+            }
+            KeyProblem::Unreadable(..) => "let the daemon's user, usually ceph, read that file".to_owned(),
+            _ if self.source.paths().is_empty() => {
+                format!("set it to the output of this command, and restart the daemon: {remedy}")
+            }
+            _ => format!("write the output of this command to that file: {remedy}"),
+        }
+    }
+
     /// Returns whether the keyring is a bind mount of a file that has been replaced or removed.
     async fn is_unlinked(&self) -> bool {
         for file in self.source.paths() {
@@ -198,11 +214,12 @@ async fn until_changed(
                 }
             }
             Err(error) => {
-                let Some(problem) = keyring.problem(&error) else {
+                let problem = keyring.problem(&error);
+                if problem.is_none() && matches!(error, Error::Os { op: "rados_connect", .. }) {
                     // No monitor responded, so the key is neither confirmed nor rejected.
                     debug!(%error, "cannot test the key");
                     continue;
-                };
+                }
                 if is_unlinked && is_rejected_by_quorum(monitors).await && turn.acquire_if_redundant().await {
                     info!("the monitors reject the key, and the node has a newer keyring");
                     return NewKey::OnNode;
@@ -212,21 +229,16 @@ async fn until_changed(
                     debug!(%error, "the monitors reject the key");
                     continue;
                 }
-                let advice = match problem {
-                    _ if is_unlinked => {
-                        "once cephadm has delivered the new key to the node, and the daemon is ok to stop, restart its \
-                         container with ceph orch daemon restart"
-                            .to_owned()
-                    }
-                    KeyProblem::Unreadable(..) => "let the daemon's user, usually ceph, read that file".to_owned(),
-                    _ if keyring.source.paths().is_empty() => {
-                        format!("set it to the output of this command, and restart the daemon: {remedy}")
-                    }
-                    _ => format!("write the output of this command to that file: {remedy}"),
+                let text = match problem {
+                    Some(problem) => format!(
+                        "{problem}, and the daemon's old key will stop working within hours; {} ({error})",
+                        keyring.advice(&problem, is_unlinked, remedy)
+                    ),
+                    None => format!(
+                        "the daemon cannot use a new key, because a new client cannot read its configuration; repair \
+                         that file ({error})"
+                    ),
                 };
-                let text = format!(
-                    "{problem}, and the daemon's old key will stop working within hours; {advice} ({error})"
-                );
                 if health_checks.raise(Code::DaemonKey, HealthSubject::Daemon, text.clone()) {
                     warn!("{text}");
                 }
