@@ -35,18 +35,19 @@ const COLUMNS: [Column; 6] = [
 /// # Errors
 /// ENOENT for a missing pool; errors from reading the map and the LUs' ownership records.
 pub(super) async fn list(session: &Session, pool: Option<&str>) -> Result<Reply> {
-    let Some(map) = session.map_if_any().await? else {
+    let map = session.map_if_any().await?;
+    let is_listed = |lu: &Lu| pool.is_none() || lu.backend.pool() == pool;
+    if let Some(pool) = pool
+        && !map.as_ref().is_some_and(|map| map.lus().any(is_listed))
+    {
+        // A mistyped pool must not look like an empty one.
+        session.cluster.pool(pool, None).await?;
+    }
+    let Some(map) = map else {
         return Ok(Reply::data(table(&COLUMNS, []), json!([])));
     };
     let (facts, _) = gather_with_reports(session, &map).await?;
-    let mut units: Vec<(&Lu, &Facts)> = map.lus().zip(&facts).collect();
-    if let Some(pool) = pool {
-        units.retain(|(lu, _)| lu.backend.pool() == Some(pool));
-        if units.is_empty() {
-            // A mistyped pool must not look like an empty one.
-            session.cluster.pool(pool, None).await?;
-        }
-    }
+    let mut units: Vec<(&Lu, &Facts)> = map.lus().zip(&facts).filter(|(lu, _)| is_listed(lu)).collect();
     units.sort_by_cached_key(|(lu, _)| lu.name());
     Ok(list_reply(&map, &units))
 }
