@@ -11,6 +11,8 @@ ROOT = pathlib.Path(__file__).resolve().parents[2]
 SAVED = ROOT / "qa" / "interfaces"
 # The kinds of line that need a cluster.
 METRIC, DERIVED = "metric ", "derived "
+# This default now follows the cores, and still gives one client on a node with fewer than 16. The changelog says so.
+FOLLOWS_CORES = {"default lusd lus_data_clients = `1`": "default lusd lus_data_clients = `0`"}
 
 
 def of_source(root: pathlib.Path) -> set[str]:
@@ -44,4 +46,4 @@ def of_metrics(scrape: str) -> set[str]:
 
 
 def released() -> set[str]:
-    return {line for path in SAVED.glob("*.txt") for line in path.read_text().splitlines()}
+    return {FOLLOWS_CORES.get(line, line) for path in SAVED.glob("*.txt") for line in path.read_text().splitlines()}
