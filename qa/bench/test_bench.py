@@ -50,7 +50,7 @@ class Rows(unittest.TestCase):
         wanted += ["rbd-4k-randrw-qd32-r1000", "rbd-4k-randrw-qd32-p50", "rbd-4k-randrw-qd32-p80", "rbd-clone-4k-randread-qd32", "rbd-ec-4k-randread-qd32", "rbd-ec-256k-read-qd8"]
         wanted += ["rbd-4k-randrw-qd16", "rbd-4k-randwrite-qd1-busy", *(f"rbd-{kib}k-write-qd128" for kib in (512, 1024, 4096))]
         self.assertEqual(sorted(names), sorted(wanted))
-        self.assertEqual(len(names), 29)
+        self.assertEqual(len(names), 31)
 
     def test_every_name_comes_back(self):
         for row in rows.ROWS:
@@ -148,7 +148,7 @@ class Figures(unittest.TestCase):
             self.assertIn(Row.parse(goal.row), rows.ROWS)
 
     def test_every_goal_is_judged_in_a_full_run(self):
-        results = {row.name: {"pairs": figures.ratios({name: [measured(write_p99_us=1.0)] for name in sides.of_row(row, sides.SIDES)})} for row in rows.ROWS}
+        results = {row.name: {"pairs": figures.ratios({name: [measured(write_p99_us=1.0) | {"large_mb_per_s": 1.0}] for name in sides.of_row(row, sides.SIDES)})} for row in rows.ROWS}
         self.assertEqual([item["goal"] for item in figures.judge(results, {"rbd": {"lusd": 1.0}}) if item["met"] is None], [])
 
 
