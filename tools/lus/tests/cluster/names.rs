@@ -96,6 +96,7 @@ fn removal_just_after_a_cutover_by_rbd_spares_the_promoted_image() {
     let refused = f.lus(&format!("lu rm {next} {REALLY}"));
     assert!(refused.failure(2).contains(&live), "{refused:?}");
     rbd(&format!("info {live}"));
-    remove(&f, &live);
-    remove(&f, &old);
+    for disk in [live, old] {
+        f.lus(&format!("lu rm {disk} {REALLY}")).message();
+    }
 }
