@@ -37,7 +37,8 @@ impl Connection {
         if !matches!(self.role, Role::Connecting { .. }) {
             return Err(End::Refused);
         }
-        if connect.queue_id != 0 && self.place.is_none() {
+        // Only a socket can move to another shard.
+        if connect.queue_id != 0 && self.place.is_none() && self.stream.tcp().is_some() {
             let place = self.service.io_queues.claim();
             if place.shard != self.shard.index {
                 return Err(End::MoveToShard(place, connect));

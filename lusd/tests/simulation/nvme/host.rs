@@ -217,7 +217,7 @@ async fn connect_queues(
     admin.execute(Request::set_feature(NUMBER_OF_QUEUES, (SHARDS as u32 - 1) * 0x1_0001)).await?;
     admin.execute(Request::set_feature(ASYNC_EVENT_CONFIGURATION, NAMESPACE_AND_ANA_NOTICES)).await?;
     for queue_id in 1..=SHARDS as u16 {
-        // The daemon would move the connection to this shard, which only a real socket can do.
+        // The daemon would spread the queues over its shards, but only a real socket can move.
         let queue = Queue::open(cluster, daemon, usize::from(id + queue_id) % SHARDS).await?;
         queues.push(queue.clone());
         queue.execute(parameters.connect(id, queue_id, DEPTH)).await?;
