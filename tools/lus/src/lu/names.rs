@@ -100,6 +100,7 @@ fn disks_of(command: &mut Command) -> Vec<&mut LuName> {
 impl LuCommand {
     fn intent(&self) -> Intent {
         match self {
+            Self::Info { .. } => Intent::Show,
             Self::Trash { .. } | Self::Rm { keep_image: false, .. } => Intent::Remove,
             Self::Create { .. }
             | Self::Add { .. }

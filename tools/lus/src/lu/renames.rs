@@ -17,6 +17,8 @@ use crate::cluster::session::Session;
 /// What a command does with a disk. It decides how sure the command must be of the disk's name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Intent {
+    /// The command shows the disk. It is the first step when a pool hangs, and has its own timeout for that pool.
+    Show,
     /// The command must also work while the disk's pool hangs, as the revocation of access must.
     WithoutPool,
     /// The command gives hosts access to the disk.
@@ -31,6 +33,7 @@ impl Intent {
     /// How long the command waits for each pool.
     fn timeout(self) -> Duration {
         match self {
+            Self::Show => Duration::from_millis(500),
             Self::WithoutPool => Duration::from_secs(2),
             Self::Grant => Duration::from_secs(10),
             Self::Change | Self::Remove => Duration::MAX,
