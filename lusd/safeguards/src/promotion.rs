@@ -40,7 +40,7 @@ const WATCH_POLL: Duration = Duration::from_millis(500);
 /// How often a running promotion is checked for its result.
 const RECORD_POLL: Duration = Duration::from_millis(100);
 
-/// What is known about the data of a copy. Times are in microseconds since the Unix epoch, and `None` if unknown.
+/// The known state of the data of a copy. Times are in microseconds since the Unix epoch, and `None` if unknown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DataState {
     /// The other site has demoted its image, and every write has arrived.

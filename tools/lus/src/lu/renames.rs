@@ -14,7 +14,7 @@ use crate::cli::error::{Failure, Result};
 use crate::cluster::image;
 use crate::cluster::session::Session;
 
-/// What a command does with a disk. It decides how sure the command must be of the disk's name.
+/// The effect of a command on a disk, which decides how sure the command must be of the disk's name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Intent {
     /// The command shows the disk. It is the first step when a pool hangs, and has its own timeout for that pool.
