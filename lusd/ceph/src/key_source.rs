@@ -24,7 +24,7 @@ pub enum KeySource {
     Keyring(Vec<PathBuf>),
 }
 
-/// The reason why a key is unusable. Each variant has the place for a message, such as "the keyring /etc/ceph/keyring".
+/// The reason why a key is unusable. Each variant names the place, such as "the keyring /etc/ceph/keyring".
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum KeyProblem {
     /// None of the files exists.
