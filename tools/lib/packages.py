@@ -221,7 +221,11 @@ def _install_or_unpack(group):
             raise Failure(conflict, "install a version that suits this machine, or use a container")
         progress("packages", f"{conflict}; unpacks into {unpacked.FOLDER} instead")
         # apt does not fetch a package that is installed in the wanted version.
-        unpacked.add(names, sorted({*plan.fetches, *(word for word in unit if "=" in word)}))
+        fetches = {*plan.fetches, *(word for word in unit if "=" in word)}
+        if names == ["qemu-system-x86"] and unpacked.has(_QEMU[1]):
+            # The emulator loads only drivers of its own build, and the unpacked ones may be older.
+            fetches = {word for word in fetches if word.partition("=")[0] not in _QEMU} | {f"{name}={_candidate(names[0])}" for name in _QEMU}
+        unpacked.add(names, sorted(fetches))
 
 
 def _apt(verb, *names):
