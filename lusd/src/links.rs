@@ -12,7 +12,6 @@ use lus_map::peer::{PEER_KEY_BYTES, PEERS_OBJECT, PeerKey};
 use lus_map::secrets::SECRETS_NAMESPACE;
 use lus_map::{Code, HealthSubject, InstanceKey, LusMap, caps};
 use lus_map_store::{Objects, RadosObjects, StoreError, peer_key};
-use lusd_block::shard::balance::ShardBalance;
 use lusd_ceph::Cluster;
 use lusd_common::health::HealthChecks;
 use lusd_iscsi_tcp::connection;
@@ -166,7 +165,7 @@ async fn receive(
     has_shards: Arc<AtomicBool>,
 ) {
     // These are counted apart from the hosts' connections. A multipath host adds one of each, and uses only one.
-    let balance = ShardBalance::new(service.tasks.block.shards);
+    let balance = service.tasks.block.balance.sibling();
     while let Some(accepted) = streams.recv().await {
         let daemon = accepted.peer().clone();
         if !has_shards.load(SeqCst) {

@@ -12,6 +12,7 @@ use crate::full_pool::FullPoolWait;
 use crate::gate::stall::StallDetector;
 use crate::lu::Unit;
 use crate::shard::Incoming;
+use crate::shard::balance::ShardBalance;
 use crate::shard::broadcast::ShardBroadcast;
 use crate::stale::limits::STALL_BOUND;
 use crate::stats::op_tracker::OpTracker;
@@ -53,6 +54,8 @@ type IncomingQueue = WeakSender<Box<dyn Incoming>>;
 pub struct BlockService {
     /// The number of shards (I/O threads).
     pub shards: usize,
+    /// The common sibling of the counters that place busy connections: iSCSI sessions, NVMe I/O queues and forwarded streams.
+    pub balance: ShardBalance,
     /// The age from which a change is late. Only tests use another value than [`STALL_BOUND`].
     pub stall_bound: Duration,
     /// How long changes wait while their pool is full.
@@ -86,6 +89,7 @@ impl BlockService {
     ) -> Arc<Self> {
         Arc::new(Self {
             shards,
+            balance: ShardBalance::new(shards),
             stall_bound,
             full_pool_wait: FullPoolWait::default(),
             connections,

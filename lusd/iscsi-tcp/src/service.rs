@@ -103,7 +103,7 @@ impl IscsiService {
             ..(*limits.protocol).clone()
         };
         Arc::new(Self {
-            balance: ShardBalance::new(tasks.block.shards),
+            balance: tasks.block.balance.sibling(),
             tasks,
             limits,
             authenticator: Authenticator::default(),

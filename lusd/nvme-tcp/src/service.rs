@@ -71,7 +71,7 @@ impl NvmeService {
     pub fn new(tasks: Arc<TaskService>, limits: NvmeLimits) -> Arc<Self> {
         Arc::new(Self {
             balance: ShardBalance::new(tasks.block.shards),
-            io_queues: ShardBalance::new(tasks.block.shards),
+            io_queues: tasks.block.balance.sibling(),
             tasks,
             limits,
             authenticator: Arc::default(),

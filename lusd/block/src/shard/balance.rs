@@ -9,9 +9,19 @@ use parking_lot::Mutex;
 
 use super::{Incoming, Shard};
 
+type Counts = Arc<Mutex<Box<[usize]>>>;
+
+fn counts(shards: usize) -> Counts {
+    Arc::new(Mutex::new(vec![0; shards].into()))
+}
+
 /// The number of open connections of one kind on each shard.
 #[derive(Clone, Debug)]
-pub struct ShardBalance(Arc<Mutex<Box<[usize]>>>);
+pub struct ShardBalance {
+    own: Counts,
+    /// The connections of this kind and of its siblings. Its lock is taken after that of `own`.
+    all: Counts,
+}
 
 /// Counts one connection on a shard until it is dropped.
 #[derive(Debug)]
@@ -24,21 +34,31 @@ pub struct ShardClaim {
 impl ShardBalance {
     /// Creates the counters of `shards` shards, which must be at least one.
     pub fn new(shards: usize) -> Self {
-        Self(Arc::new(Mutex::new(vec![0; shards].into())))
+        Self { own: counts(shards), all: counts(shards) }
     }
 
-    /// Counts a connection on the first shard that has the fewest.
+    /// Creates the counters of another kind of connection. Each kind spreads evenly by itself, and prefers the shards that
+    /// its siblings use least.
+    #[must_use]
+    pub fn sibling(&self) -> Self {
+        Self { own: counts(self.all.lock().len()), all: self.all.clone() }
+    }
+
+    /// Counts a connection on a shard that has the fewest.
     pub fn claim(&self) -> ShardClaim {
-        let mut counts = self.0.lock();
-        let shard = (0..counts.len()).min_by_key(|shard| counts[*shard]).unwrap_or(0);
-        counts[shard] += 1;
+        let mut own = self.own.lock();
+        let mut all = self.all.lock();
+        let shard = (0..own.len()).min_by_key(|shard| (own[*shard], all[*shard])).unwrap_or(0);
+        own[shard] += 1;
+        all[shard] += 1;
         ShardClaim { balance: self.clone(), shard }
     }
 }
 
 impl Drop for ShardClaim {
     fn drop(&mut self) {
-        self.balance.0.lock()[self.shard] -= 1;
+        self.balance.own.lock()[self.shard] -= 1;
+        self.balance.all.lock()[self.shard] -= 1;
     }
 }
 
@@ -78,9 +98,19 @@ mod tests {
                 (balance.claim(), discovery).0
             };
             let mut sessions = Vec::from_iter((0..8).map(log_in));
-            assert_eq!(**balance.0.lock(), [2; 4]);
+            assert_eq!(**balance.own.lock(), [2; 4]);
             let freed = sessions.remove(5).shard;
             assert_eq!(balance.claim().shard, freed);
         }
+    }
+
+    #[test]
+    fn few_sessions_of_each_kind_get_shards_of_their_own() {
+        let first = ShardBalance::new(6);
+        let kinds = [first.sibling(), first.sibling(), first];
+        let mut sessions = Vec::from_iter(kinds.iter().flat_map(|kind| [kind.claim(), kind.claim()]));
+        assert_eq!(Vec::from_iter(sessions.iter().map(|claim| claim.shard)), [0, 1, 2, 3, 4, 5]);
+        sessions.remove(3);
+        assert_eq!(kinds[0].claim().shard, 3);
     }
 }
