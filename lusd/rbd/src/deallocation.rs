@@ -49,7 +49,7 @@ pub(crate) struct Deallocation<L: Librbd> {
     offset: u64,
     len: u64,
     /// The objects that may have been unlisted before librbd got the range. A write can list one at any time afterwards.
-    suspects: Vec<Part>,
+    unverified: Vec<Part>,
 }
 
 impl<L: Librbd> Deallocator<L> {
@@ -77,11 +77,11 @@ impl<L: Librbd> Deallocator<L> {
         let layout = image.layout();
         // The table of listed objects ignores striping.
         let listed = listed.filter(|_| layout.stripe_count == 1);
-        let is_suspect = |part: &Part| {
+        let is_unverified = |part: &Part| {
             !listed.is_some_and(|it| it.contains(part.object)) && !self.verified.contains(part.object)
         };
-        let suspects = parts(layout, offset, len).filter(is_suspect).collect();
-        Deallocation { owner: self.clone(), image: image.clone(), offset, len, suspects }
+        let unverified = parts(layout, offset, len).filter(is_unverified).collect();
+        Deallocation { owner: self.clone(), image: image.clone(), offset, len, unverified }
     }
 }
 
@@ -106,7 +106,7 @@ impl<L: Librbd> Deallocation<L> {
         let (mut extents, fence, existing) = tokio::join!(
             self.image.extents_or_all(self.offset, self.len),
             self.owner.stored.check_fence(),
-            self.existing_suspects()
+            self.existing_unverified()
         );
         let layout = self.image.layout();
         // The range of a striped object spans its whole object set.
@@ -140,7 +140,7 @@ impl<L: Librbd> Deallocation<L> {
         } else {
             self.start().await?;
         }
-        if !self.list_suspects().await?.is_empty() {
+        if !self.list_unverified().await?.is_empty() {
             self.image.zero(self.offset, self.len, false).await?;
         }
         self.repair_if_mirrored().await
@@ -157,7 +157,7 @@ impl<L: Librbd> Deallocation<L> {
         }
         let deallocate = || full_pool::deallocate(&self.image, self.offset..self.offset + self.len);
         deallocate().await?;
-        let written = self.list_suspects().await?;
+        let written = self.list_unverified().await?;
         if !written.is_empty() {
             self.image.zero_all(written, false).await?;
             deallocate().await?;
@@ -203,8 +203,8 @@ impl<L: Librbd> Deallocation<L> {
 
     /// Makes librbd list the objects that it may have skipped although they exist. Returns the blocks that were
     /// written for that. If there are any, the range has to be deallocated again.
-    async fn list_suspects(&self) -> Result<Vec<(u64, u64)>, Errno> {
-        let existing = self.existing_suspects().await?;
+    async fn list_unverified(&self) -> Result<Vec<(u64, u64)>, Errno> {
+        let existing = self.existing_unverified().await?;
         let blocks = Vec::from_iter(existing.iter().map(|part| (part.offset, self.owner.block_size)));
         self.image.zero_all(blocks.clone(), true).await?;
         if !existing.is_empty() {
@@ -214,17 +214,17 @@ impl<L: Librbd> Deallocation<L> {
         Ok(blocks)
     }
 
-    /// Returns the suspects that reach into the range, and records those that do not exist as verified.
-    async fn existing_suspects(&self) -> Result<Vec<Part>, Errno> {
+    /// Returns the unverified objects that reach into the range, and records those that do not exist as verified.
+    async fn existing_unverified(&self) -> Result<Vec<Part>, Errno> {
         let mut existing = Vec::new();
-        if self.suspects.is_empty() {
+        if self.unverified.is_empty() {
             return Ok(existing);
         }
         let Some(description) = self.describe().await?.filter(|it| it.header.may_have_unlisted) else {
             return Ok(existing);
         };
         let mut missing = Vec::new();
-        for (part, size) in description.sizes_of(&self.suspects).await? {
+        for (part, size) in description.sizes_of(&self.unverified).await? {
             match size {
                 None => missing.push(part.object),
                 Some(size) if size > part.offset_in_object(self.image.layout()) => existing.push(part),

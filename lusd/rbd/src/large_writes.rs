@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn hung_writes_delay_the_others_only_once() {
+    async fn hung_writes_release_their_whole_queue() {
         let hung = (0, 4, 3_600_000);
         assert_eq!(starts(&disks().0, &[hung, hung, hung, (0, 1, 10)]).await, [0, 1500, 1500, 1500]);
     }

@@ -94,7 +94,7 @@ mod tests {
 
     #[test]
     fn zeroes_count_only_if_they_are_all_that_was_read_from_a_stripe_unit() {
-        for (data, offset, is_suspect) in [
+        for (data, offset, is_unverified) in [
             (&[0, 0][..], 1, true),
             (&[0, 1], 1, false),
             (&[0, 1], 3, true),
@@ -102,7 +102,7 @@ mod tests {
             (&[1, 0, 0, 0, 0, 1], 3, true),
             (&[1, 0, 0, 0, 0, 1], 2, false),
         ] {
-            assert_eq!(may_have_hole(data, offset, 4), is_suspect, "{data:?} at {offset}");
+            assert_eq!(may_have_hole(data, offset, 4), is_unverified, "{data:?} at {offset}");
         }
     }
 }
