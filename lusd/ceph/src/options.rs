@@ -46,9 +46,9 @@ pub(crate) const THROTTLES: [&str; 2] = ["objecter_inflight_ops", "objecter_infl
 ///   one call reads several replies.
 /// - `rbd_journal_max_payload_bytes`: librbd splits a write into journal entries of this size, of which 44 bytes are a
 ///   header. If the owner dies between two entries, the replay applies only the first. With Ceph's default, that would
-///   tear a sector.
+///   tear a sector. Ours holds 64 KiB, the largest physical block.
 pub(crate) const DEFAULTS: [(&str, &str, &CStr); 2] =
-    [("ms_tcp_prefetch_max_size", "4096", c"32768"), ("rbd_journal_max_payload_bytes", "16384", c"16428")];
+    [("ms_tcp_prefetch_max_size", "4096", c"32768"), ("rbd_journal_max_payload_bytes", "16384", c"65580")];
 
 /// Settings for [`Cluster::connect`](crate::Cluster::connect). Later sources override earlier ones: the configuration
 /// file, `CEPH_ARGS`, `argv`, `keyring`, `options`, `monitors`.

@@ -151,7 +151,7 @@ async fn journal_entries_of_a_write_contain_whole_blocks() {
     }
     remove(&pool, image).await;
     assert_eq!(pieces.iter().sum::<usize>(), LEN);
-    assert!(pieces.iter().all(|len| len % 4096 == 0), "{pieces:?}");
+    assert!(pieces.iter().all(|len| len % (64 << 10) == 0), "{pieces:?}");
 }
 
 #[tokio::test]
