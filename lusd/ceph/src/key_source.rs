@@ -35,6 +35,8 @@ pub enum KeyProblem {
     NoEntry(String, String),
     /// librados cannot decode the key.
     Damaged(String),
+    /// librados has reported the error that it gives for such a key, but also for a monitor's name that does not resolve.
+    Doubtful(String),
     /// The monitors do not accept the key.
     Refused(String),
 }
@@ -47,6 +49,9 @@ impl fmt::Display for KeyProblem {
             Self::NoEntry(place, name) => write!(f, "{place} has no key for {name}"),
             Self::Damaged(place) => {
                 write!(f, "Ceph's libraries cannot decode {place}: the key is damaged, or too new for them")
+            }
+            Self::Doubtful(place) => {
+                write!(f, "{}, unless a name in mon_host does not resolve", Self::Damaged(place.clone()))
             }
             Self::Refused(place) => write!(f, "the monitors refuse the key in {place}"),
         }
@@ -115,7 +120,7 @@ impl KeySource {
             (libc::EIO, Ok((place, _)) | Err(KeyProblem::NoEntry(place, _))) => {
                 Some(KeyProblem::Damaged(place))
             }
-            (libc::EINVAL, Ok((place, false))) if !is_keyring => Some(KeyProblem::Damaged(place)),
+            (libc::EINVAL, Ok((place, false))) if !is_keyring => Some(KeyProblem::Doubtful(place)),
             (libc::EACCES | libc::EPERM, Ok((place, _))) => Some(KeyProblem::Refused(place)),
             (libc::EACCES | libc::EPERM | libc::ENOENT | libc::EISDIR | libc::ENOTDIR | libc::EIO, found) => {
                 found.err()

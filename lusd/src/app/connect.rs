@@ -98,10 +98,12 @@ impl Attempt {
                 format!("it must contain the output of: {}", command!("ceph auth get-key {}", self.name))
             }
             // `lus daemon auth` does not replace the keyring of another user.
-            (KeyProblem::NoEntry(..) | KeyProblem::Damaged(_), _) if *used == own => {
+            (KeyProblem::NoEntry(..) | KeyProblem::Damaged(_) | KeyProblem::Doubtful(_), _)
+                if *used == own =>
+            {
                 format!("move that file away, and {}", write(&own))
             }
-            (KeyProblem::NoEntry(..) | KeyProblem::Damaged(_), _) => {
+            (KeyProblem::NoEntry(..) | KeyProblem::Damaged(_) | KeyProblem::Doubtful(_), _) => {
                 format!("use a separate keyring, and {}", write(&own))
             }
             _ => write(used),
