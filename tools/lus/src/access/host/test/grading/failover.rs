@@ -44,7 +44,11 @@ pub(super) fn judge(seen: &Evidence) -> Finding {
     let (Some(resumed_ms), Some(through)) = (failover.resumed_ms, &failover.resumed_through) else {
         return Grade::Fail.with_remedy(format!("{start}, and wrote nothing for {limit} s"), SET_TIMEOUTS);
     };
-    let detail = format!("{start}, and wrote through lus.{through} after {}", seconds(resumed_ms));
+    let resumed = match failover.reinstated && !seen.paths.floating_portals.is_empty() {
+        true => "logged in again at the floating portal".to_owned(),
+        false => format!("wrote through lus.{through}"),
+    };
+    let detail = format!("{start}, and {resumed} after {}", seconds(resumed_ms));
     if resumed_ms > failover.limit_ms {
         return Grade::Fail.with_remedy(format!("{detail}; the limit is {limit} s"), SET_TIMEOUTS);
     }
