@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use crate::Schedule;
 use crate::health::code::{Code, Report, ReportedCheck};
 use crate::health::{Detail, HealthCheck, Subject};
 use crate::map::LusMap;
@@ -63,6 +64,13 @@ impl DaemonReports {
     /// The reported problems of one LU, each with the ID of the reporting daemon.
     pub fn for_lu(&self, lu: LuId) -> impl Iterator<Item = (&str, &ReportedCheck)> {
         self.all().filter(move |(_, reported)| reported.lu() == Some(lu))
+    }
+
+    /// Whether the leader reports that it cannot remove the expired snapshots of `schedule`.
+    pub fn show_blocked_expiry(&self, map: &LusMap, schedule: &Schedule) -> bool {
+        let name = map.describe_schedule(schedule);
+        self.all()
+            .any(|(_, check)| check.code == Code::ScheduleRetention.name() && check.text.starts_with(&name))
     }
 
     /// The texts of all problems that daemons report about `host`, an iSCSI initiator name.

@@ -60,6 +60,11 @@ impl LusMap {
         }
     }
 
+    /// Names a schedule, as at the start of a health report.
+    pub fn describe_schedule(&self, schedule: &Schedule) -> String {
+        format!("the schedule of {} (every {})", self.describe_scope(&schedule.scope), schedule.every)
+    }
+
     /// The arguments that select `scope` in a `lus lu schedule` command, quoted for a shell.
     pub fn scope_arguments(&self, scope: &SnapshotScope) -> String {
         match scope {

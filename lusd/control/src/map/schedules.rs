@@ -179,9 +179,7 @@ impl Scheduler {
         for Status { run: Run { schedule, last, error, has_snapshot, has_returned, .. }, failures, .. } in
             statuses.values()
         {
-            let name = || {
-                format!("the schedule of {} (every {})", map.describe_scope(&schedule.scope), schedule.every)
-            };
+            let name = || map.describe_schedule(schedule);
             let cause = error.as_deref().unwrap_or("it waits for other schedules; use longer intervals");
             if !has_returned {
                 let text = format!("{} does not run: {cause}", name());

@@ -10,6 +10,7 @@ use crate::cli::error::{Failure, Result};
 use crate::cli::options::Really;
 use crate::cli::output::{Reply, count};
 use crate::cli::table::{Align, Column, table};
+use crate::cluster::daemon_reports;
 use crate::cluster::session::Session;
 
 const ADD_EXAMPLES: &str = "Examples:\
@@ -165,15 +166,24 @@ async fn list(session: &Session) -> Result<Reply> {
     let Some(map) = session.map_if_any().await? else {
         return Ok(Reply::data(table(&COLUMNS, rows), entries));
     };
+    let mut reports = None;
     for schedule in Vec::from_iter(map.schedules()) {
         let sets = session.store().snapshots().complete(&schedule.scope).await?;
         let (last, snapshots) = (schedule.last(&sets), sets.iter().filter(|set| set.is_of(schedule)).count());
-        let (next, state) = match map.is_paused(schedule) {
-            true => (None, "paused"),
-            false => {
-                (Some(schedule.due(last, now)), if schedule.is_behind(last, now) { "behind" } else { "ok" })
-            }
+        // Only the leader knows why a snapshot stays, and asking the daemons takes time.
+        if snapshots > schedule.keep as usize && reports.is_none() {
+            reports = Some(daemon_reports::fetch(session, &map).await);
+        }
+        let state = if map.is_paused(schedule) {
+            "paused"
+        } else if schedule.is_behind(last, now) {
+            "behind"
+        } else if reports.as_ref().is_some_and(|reports| reports.show_blocked_expiry(&map, schedule)) {
+            "not-expiring"
+        } else {
+            "ok"
         };
+        let next = (!map.is_paused(schedule)).then(|| schedule.due(last, now));
         let (lu, group, name) = match &schedule.scope {
             SnapshotScope::Lu(id) => (Some(map.lu_name(id)), None, map.lu_name(id)),
             SnapshotScope::Group(name) => (None, Some(name), format!("group {name}")),

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use lus_map::operation::Operation;
-use lus_map::request::BEING_MIRRORED;
+use lus_map::request::{BEING_MIRRORED, BEING_READ};
 use lus_map::snapshot_set::SnapshotSet;
 use lus_map::{LusMap, Schedule, Timestamp};
 use lus_map_store::{MapStore, SnapshotError};
@@ -38,9 +38,12 @@ pub(super) async fn expire(
             Err(SnapshotError::Held(_)) if overdue < HOLD_GRACE => {}
             Err(SnapshotError::BeingRead { lu, why }) => {
                 let grace = schedule.every.duration().clamp(READER_GRACE.0, READER_GRACE.1);
-                result = result.and(if overdue < grace { Ok(true) } else { Err(format!("{lu}: {why}")) });
+                // Older leaders know a wait for rbd-mirror only as one for a reader, so the owner's reply has that prefix.
+                let mirror_wait = why.strip_prefix(BEING_READ).filter(|_| why.starts_with(BEING_MIRRORED));
+                let text = format!("{lu}: {}", mirror_wait.unwrap_or(&why));
+                result = result.and(if overdue < grace { Ok(true) } else { Err(text) });
                 // Ceph does not show which snapshot another client reads, so the newer ones wait too.
-                if !why.starts_with(BEING_MIRRORED) {
+                if mirror_wait.is_none() {
                     break;
                 }
             }
