@@ -31,8 +31,8 @@ def parse(arguments: Sequence[Sequence[str]]) -> dict[str, Variant]:
     """The variants of `--variant NAME SETTING...`, by name. Raises ValueError."""
     found: dict[str, Variant] = {}
     for name, *settings in arguments:
-        if not re.fullmatch(r"[a-z0-9-]+", name) or name in found:
-            raise ValueError(f"{name}: a name must be unique, and consist of a-z, 0-9 and -")
+        if not re.fullmatch(r"[a-z0-9.-]+", name) or name in found:
+            raise ValueError(f"{name}: a name must be unique, and consist of a-z, 0-9, . and -")
         variant = found[name] = Variant()
         for setting in settings:
             key, _, value = setting.partition("=")
