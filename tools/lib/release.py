@@ -54,6 +54,10 @@ def make(root: pathlib.Path, output: pathlib.Path, install: bool, allowed_skips:
         raise Failure(f"{output} exists", "remove it, or choose another --output")
     remarks = release_test.require_passed(root, allowed_skips)
     third_party.require_syft()
+    architectures = list(dict.fromkeys(architectures or cross.ARCHITECTURES))
+    # A missing cross compiler must not cost the native build.
+    if any(map(cross.is_needed, architectures)):
+        cross.require_rust(install)
     output.parent.mkdir(parents=True, exist_ok=True)
     flags = ["--install"] if install else []
     with tempfile.TemporaryDirectory(prefix=".lus-release-", dir=output.parent) as folder:
@@ -66,7 +70,7 @@ def make(root: pathlib.Path, output: pathlib.Path, install: bool, allowed_skips:
         _archive(site, files / f"manual-lus-{version}.tar.gz", f"manual-lus-{version}")
         package_chart(root, files)
         third_party.write_sbom(root, version, files / f"lus-{version}.cdx.json")
-        for architecture in dict.fromkeys(architectures or cross.ARCHITECTURES):
+        for architecture in architectures:
             # tools/package removes other packages from its folder. Those without programs are the same for each architecture.
             packages = pathlib.Path(folder) / architecture
             _run(root / "tools/package", *flags, "--portable", "--output", str(packages), "--arch", architecture)
