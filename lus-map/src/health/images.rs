@@ -121,6 +121,7 @@ pub(super) fn unprotected(map: &LusMap, lus: &[(LuId, MissingCopy)]) -> Option<H
         let (status, snapshot) = (command!("rbd mirror image status {}", name), command!("rbd mirror image snapshot {}", name));
         let text = match why {
             MissingCopy::NoPeer => format!("no other site copies it; add a peer by doc/site.md, and then run: {snapshot}"),
+            MissingCopy::NoReport => format!("no other site reports a copy; start its rbd-mirror, and then see: {status}"),
             MissingCopy::FullCopy => format!("the other site is making a full copy; to see its progress: {status}"),
             MissingCopy::OneTransfer => format!(
                 "the other site has not yet received a full copy and one more transfer; when {status} shows up+replaying, \

@@ -55,6 +55,8 @@ pub struct Resync {
 pub enum MissingCopy {
     /// No other site is set up to copy the image.
     NoPeer,
+    /// No other site has reported on the image.
+    NoReport,
     /// A first copy or a resync has not ended.
     FullCopy,
     /// The other site has at most a full copy, which an interrupted transfer can destroy.

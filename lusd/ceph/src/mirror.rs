@@ -12,6 +12,8 @@ use crate::{Image, Pool, Result, error::check, pool_limit::blocking_in};
 const PAGE: usize = 256;
 /// The status description that rbd-mirror reports for an image that is primary at its own site.
 const PRIMARY: &str = "local image is primary";
+/// The status description that librbd makes up for a site without a report.
+const NOT_FOUND: &str = "status not found";
 /// The field that rbd-mirror adds to its status description once the copy has a complete mirror snapshot.
 const HAS_COPY: &str = "\"local_snapshot_timestamp\"";
 /// The field that the description has whenever rbd-mirror is replaying snapshots, but not while it starts or stops.
@@ -46,6 +48,11 @@ impl PeerReports {
     /// Whether a running site is making its first copy, or a resync, with snapshot-based mirroring.
     pub fn show_full_copy(&self) -> bool {
         self.running().any(|report| report.contains(IS_REPLAYING) && !report.contains(HAS_COPY))
+    }
+
+    /// Whether no site has reported anything.
+    pub fn are_missing(&self) -> bool {
+        self.0.iter().all(|(report, _)| report.is_empty() || report == NOT_FOUND)
     }
 
     /// Whether the image is primary at a running site.

@@ -20,7 +20,7 @@ mod untrimmed;
 
 pub use direct_copy_up::{copy_up_all, copy_up_directly};
 pub use mirror_guard::{MirrorWait, mirror_wait, remove_unless_mirror_needs};
-pub use promotion::{CopyState, DataState, MirroredImage};
+pub use promotion::{CopyState, DataState, MirroredImage, awaits_confirmation};
 pub use resync::{RESYNC_KEY, ResyncMark, mark_for_resync, resync_mark};
 pub use stamp::{STAMP_KEY, Unprotected, stamp_snapshots, unprotected};
 pub use untrimmed::watch_full_copies;

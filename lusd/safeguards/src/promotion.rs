@@ -27,7 +27,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use self::plan::Plan;
 use crate::mirror_guard::sync_point;
-use crate::stamp::{STAMP_KEY, Stamp};
+use crate::stamp::{STAMP_KEY, Stamp, stamp};
 
 /// The header's attribute with the [`Record`]. Unlike metadata, it does not reach copies and clones.
 const RECORD_XATTR: &str = "lus.promotion";
@@ -47,7 +47,7 @@ pub enum DataState {
     Complete,
     /// The data is from one moment, which is not earlier than this time.
     Consistent(Option<u64>),
-    /// As `Consistent`, unless rbd-mirror was restarted during the unfinished transfer.
+    /// As `Consistent`, unless rbd-mirror was restarted during its last transfer.
     Likely(Option<u64>),
     /// The data is partly from an unfinished transfer, and no earlier state exists.
     Mixed,
@@ -146,6 +146,28 @@ impl Record {
     }
 }
 
+/// Returns whether a primary image must not be served before an administrator [accepts](MirroredImage::accept) its data.
+/// That is so if it is unverified, and still has the stamp of another site. Any other image from another site is accepted
+/// now, because librbd will remove the snapshots that show how it was promoted.
+///
+/// # Errors
+/// Any error from reading the image.
+pub async fn awaits_confirmation(pool: &Pool, image_id: &str) -> Result<bool> {
+    let header = pool.image_header(image_id, &[STAMP_KEY]).await?;
+    if !Stamp::of(&header).is_some_and(|stamp| stamp.is_from_other_site(pool)) {
+        return Ok(false);
+    }
+    let Some(image) = MirroredImage::read(pool, image_id).await?.filter(|image| !image.has_journal()) else {
+        return Ok(false);
+    };
+    if !image.is_unverified()
+        && let Err(error) = image.accept().await
+    {
+        tracing::debug!(%error, "cannot replace the other site's stamp; the next snapshot will");
+    }
+    Ok(image.is_unverified())
+}
+
 /// A mirrored image, as read at one moment.
 pub struct MirroredImage {
     pool: Pool,
@@ -193,6 +215,26 @@ impl MirroredImage {
     /// The image's state when it was read.
     pub fn state(&self) -> CopyState {
         self.state
+    }
+
+    /// Whether another tool has promoted the image, so that it may mix the data of two points in time.
+    pub fn is_unverified(&self) -> bool {
+        self.state == CopyState::Primary { data: DataState::Unknown, is_by_lus: false }
+    }
+
+    /// Accepts the data of a primary that has come from another site, by replacing that site's stamp.
+    ///
+    /// # Errors
+    /// Any error from RADOS.
+    pub async fn accept(&self) -> Result<()> {
+        let has_arrived = Stamp::of(&self.header).is_some_and(|stamp| stamp.is_from_other_site(&self.pool));
+        if !has_arrived || !matches!(self.state, CopyState::Primary { .. }) {
+            Ok(())
+        } else if self.is_unverified() {
+            Stamp::before_full_copy(&self.id).store(&self.pool).await
+        } else {
+            stamp(&self.pool, &self.id).await
+        }
     }
 
     /// Whether the image has journal-based mirroring.
@@ -256,6 +298,11 @@ impl MirroredImage {
 
     async fn make_plan(&self) -> Result<Option<Plan>> {
         let entries = &self.history.entries;
+        if let Some(plan) = plan::after_pruning(entries, self.foreign_stamp().as_ref()) {
+            // The orphans may also be those of an interrupted attempt, which knew more.
+            let begun = self.record().filter(|record| !record.is_done && record.stamp_us == self.stamp_us());
+            return Ok(Some(Plan { data: begun.map_or(plan.data, |record| record.data), ..plan }));
+        }
         let Some(at) = plan::base(entries) else { return Ok(None) };
         // An interrupted attempt has made its edits, so its result can no longer be derived from the snapshots.
         let begun = self.record().filter(|record| !record.is_done && record.snapshot_id == entries[at].id);
@@ -368,8 +415,7 @@ impl MirroredImage {
         let op = WriteOp::new().assert_exists().setxattr(RECORD_XATTR, record.to_string());
         self.pool.write(&Image::header_object_of(&self.id), op).await?;
         if was_forced {
-            let stamp = Stamp::before_full_copy(&self.id).to_string();
-            self.pool.set_image_metadata(&self.id, STAMP_KEY, Some(&stamp)).await?;
+            Stamp::before_full_copy(&self.id).store(&self.pool).await?;
         }
         Ok(true)
     }

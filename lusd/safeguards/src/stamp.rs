@@ -26,6 +26,8 @@ const NOT_TAKEN: u64 = u64::MAX;
 pub(crate) struct Stamp {
     /// The ID of the primary image. Its copy has another one.
     pub(crate) image_id: String,
+    /// The FSID of that image's cluster, or empty if it is unknown. Unlike the ID, it tells a mirror's copy from a clone.
+    fsid: String,
     /// The ID of the newest snapshot that existed. The stamp belongs to a snapshot with a higher one.
     pub(crate) sequence: u64,
     /// The snapshot has every write that had completed at this time.
@@ -40,9 +42,9 @@ pub(crate) struct Stamp {
 
 impl fmt::Display for Stamp {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { image_id, sequence, time_us, previous_us, full_copy_id, user_snapshot: (user_us, name) } =
-            self;
-        write!(f, "{image_id} {sequence} {time_us} {previous_us} {full_copy_id} {user_us} {name}")
+        let Self { image_id, fsid, sequence, time_us, previous_us, full_copy_id, user_snapshot } = self;
+        let (user_us, name) = user_snapshot;
+        write!(f, "{image_id}@{fsid} {sequence} {time_us} {previous_us} {full_copy_id} {user_us} {name}")
     }
 }
 
@@ -54,12 +56,14 @@ impl Stamp {
 
     fn parse(text: &str) -> Option<Self> {
         let mut words = text.splitn(7, ' ');
-        let image_id = words.next()?.to_owned();
+        let origin = words.next()?;
+        let (image_id, fsid) = origin.split_once('@').unwrap_or((origin, ""));
+        let (image_id, fsid) = (image_id.to_owned(), fsid.to_owned());
         let mut number = || words.next()?.parse().ok();
         let (sequence, time_us, previous_us) = (number()?, number()?, number()?);
         let (full_copy_id, user_us) = (number()?, number()?);
         let user_snapshot = (user_us, words.next()?.to_owned());
-        Some(Self { image_id, sequence, time_us, previous_us, full_copy_id, user_snapshot })
+        Some(Self { image_id, fsid, sequence, time_us, previous_us, full_copy_id, user_snapshot })
     }
 
     /// The stamp for a snapshot that follows `entries`. `last` is the image's present stamp.
@@ -74,6 +78,7 @@ impl Stamp {
         let known_id = last.filter(|last| last.image_id == image_id).map_or(0, |last| last.full_copy_id);
         Self {
             image_id: image_id.to_owned(),
+            fsid: String::new(),
             sequence: entries.last().map_or(0, |entry| entry.id),
             time_us,
             previous_us: previous_us.unwrap_or(0),
@@ -90,6 +95,17 @@ impl Stamp {
     pub(crate) fn before_full_copy(image_id: &str) -> Self {
         Self { image_id: image_id.to_owned(), full_copy_id: NOT_TAKEN, ..Self::default() }
     }
+
+    /// Whether the stamp was written in another cluster than that of `pool`.
+    pub(crate) fn is_from_other_site(&self, pool: &Pool) -> bool {
+        !self.fsid.is_empty() && self.fsid != pool.cluster().fsid()
+    }
+
+    /// Replaces the stamp of the image, which must be in `pool`.
+    pub(crate) async fn store(mut self, pool: &Pool) -> Result<()> {
+        pool.cluster().fsid().clone_into(&mut self.fsid);
+        pool.set_image_metadata(&self.image_id, STAMP_KEY, Some(&self.to_string())).await
+    }
 }
 
 /// Stamps the image before each snapshot, if it may have snapshot-based mirroring. The image's owner runs this, and drops the
@@ -104,7 +120,7 @@ pub async fn stamp_snapshots(image: &Image, pool: &Pool) {
     }
 }
 
-async fn stamp(pool: &Pool, image_id: &str) -> Result<()> {
+pub(crate) async fn stamp(pool: &Pool, image_id: &str) -> Result<()> {
     let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
     // librbd takes the first mirror snapshot before it lists the image as mirrored.
     if !pool_has_mirroring(pool).await? {
@@ -117,8 +133,7 @@ async fn stamp(pool: &Pool, image_id: &str) -> Result<()> {
     {
         return Ok(());
     }
-    let stamp = Stamp::next(image_id, &entries, Stamp::of(&header).as_ref(), now.as_micros() as u64);
-    pool.set_image_metadata(image_id, STAMP_KEY, Some(&stamp.to_string())).await
+    Stamp::next(image_id, &entries, Stamp::of(&header).as_ref(), now.as_micros() as u64).store(pool).await
 }
 
 /// Why a mirrored image would not survive the loss of its site.
@@ -126,6 +141,8 @@ async fn stamp(pool: &Pool, image_id: &str) -> Result<()> {
 pub enum Unprotected {
     /// No other site is set up to copy the image.
     NoPeer,
+    /// No other site has reported on the image, and its first copy is not known to have ended.
+    NoReport,
     /// A first copy or a resync has not ended.
     FullCopy,
     /// The other site has at most a full copy, which an interrupted transfer can destroy.
@@ -140,10 +157,15 @@ pub fn unprotected(
     reports: &PeerReports,
 ) -> Option<Unprotected> {
     let stamp = Stamp::of(header).filter(|stamp| stamp.image_id == image_id);
-    judge(entries, stamp.map_or(0, |stamp| stamp.full_copy_id), reports.show_full_copy())
+    let reported = match (reports.show_full_copy(), reports.are_missing()) {
+        (true, _) => Some(Unprotected::FullCopy),
+        (false, are_missing) => are_missing.then_some(Unprotected::NoReport),
+    };
+    judge(entries, stamp.map_or(0, |stamp| stamp.full_copy_id), reported)
 }
 
-fn judge(entries: &[SnapshotEntry], full_copy_id: u64, shows_full_copy: bool) -> Option<Unprotected> {
+/// `reported` is the verdict that the other sites' reports alone would give.
+fn judge(entries: &[SnapshotEntry], full_copy_id: u64, reported: Option<Unprotected>) -> Option<Unprotected> {
     let Some(newest) = entries.iter().rev().find_map(|entry| entry.mirror) else {
         return sync_point(entries).map(|_| Unprotected::FullCopy);
     };
@@ -156,11 +178,10 @@ fn judge(entries: &[SnapshotEntry], full_copy_id: u64, shows_full_copy: bool) ->
     // After a switchover, the other site's first status looks like that of a full copy.
     let has_switched =
         entries.iter().filter_map(|entry| entry.mirror).any(|it| it.is_demotion && !it.is_primary);
-    if shows_full_copy && !has_switched {
-        Some(Unprotected::FullCopy)
-    } else {
-        (oldest.id <= full_copy_id).then_some(Unprotected::OneTransfer)
-    }
+    // Ceph may drop the report of a stopped rbd-mirror, so a missing one matters only if the stamp knows no better.
+    let reported =
+        reported.filter(|why| !has_switched && (*why != Unprotected::NoReport || full_copy_id == 0));
+    reported.or((oldest.id <= full_copy_id).then_some(Unprotected::OneTransfer))
 }
 
 /// Whether this is a mirror snapshot of the primary that a peer still needs. Demotions do not count, because those of
@@ -172,7 +193,7 @@ fn is_awaited(entry: &SnapshotEntry) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::Unprotected::{FullCopy, NoPeer, OneTransfer};
+    use super::Unprotected::{FullCopy, NoPeer, NoReport, OneTransfer};
     use super::*;
     use crate::promotion::tests::history;
 
@@ -180,8 +201,10 @@ mod tests {
     fn stamp_survives_its_text_with_any_snapshot_name() {
         let mut entries = history("P u");
         entries[1].name = "the day after".to_owned();
-        let stamp = Stamp::next("12ab", &entries, None, 99);
-        assert_eq!(stamp.to_string(), "12ab 2 99 10 0 20 the day after");
+        let mut stamp = Stamp::next("12ab", &entries, None, 99);
+        assert_eq!(Stamp::parse("12ab 2 99 10 0 20 the day after").as_ref(), Some(&stamp));
+        stamp.fsid = "c0-ff".to_owned();
+        assert_eq!(stamp.to_string(), "12ab@c0-ff 2 99 10 0 20 the day after");
         assert_eq!(Stamp::parse(&stamp.to_string()), Some(stamp));
         let bare = Stamp::before_full_copy("12ab");
         assert_eq!(Stamp::parse(&bare.to_string()), Some(bare));
@@ -202,27 +225,28 @@ mod tests {
     #[test]
     fn image_is_protected_once_a_transfer_has_followed_the_first_copy() {
         let mut stamp = Stamp::next("a", &history("u"), None, 0);
-        assert_eq!(judge(&history("u P"), stamp.full_copy_id, false), Some(OneTransfer));
+        assert_eq!(judge(&history("u P"), stamp.full_copy_id, None), Some(OneTransfer));
         stamp = Stamp::next("a", &history("u P"), Some(&stamp), 0);
-        assert_eq!(judge(&history("u P P"), stamp.full_copy_id, false), Some(OneTransfer));
-        assert_eq!(judge(&history("u p P"), stamp.full_copy_id, false), None);
+        assert_eq!(judge(&history("u P P"), stamp.full_copy_id, None), Some(OneTransfer));
+        assert_eq!(judge(&history("u p P"), stamp.full_copy_id, Some(NoReport)), None);
         assert_eq!(Stamp::next("a", &history("u p P"), Some(&stamp), 0).full_copy_id, 2);
         assert_eq!(Stamp::next("clone", &history("u p P"), Some(&stamp), 0).full_copy_id, 0);
     }
 
     #[test]
-    fn only_a_primary_without_a_peer_or_in_a_full_copy_is_reported() {
-        for (snapshots, shows_full_copy, expected) in [
-            ("p", false, Some(NoPeer)),
-            ("P", false, None),
-            ("P", true, Some(FullCopy)),
-            ("D P", true, None),
-            ("C", true, None),
-            ("P X", true, None),
-            ("u", false, None),
-            ("u sync", false, Some(FullCopy)),
+    fn only_a_primary_without_a_complete_copy_is_reported() {
+        for (snapshots, reported, expected) in [
+            ("p", None, Some(NoPeer)),
+            ("P", None, None),
+            ("P", Some(FullCopy), Some(FullCopy)),
+            ("P", Some(NoReport), Some(NoReport)),
+            ("D P", Some(FullCopy), None),
+            ("C", Some(FullCopy), None),
+            ("P X", Some(FullCopy), None),
+            ("u", None, None),
+            ("u sync", None, Some(FullCopy)),
         ] {
-            assert_eq!(judge(&history(snapshots), 0, shows_full_copy), expected, "{snapshots}");
+            assert_eq!(judge(&history(snapshots), 0, reported), expected, "{snapshots}");
         }
     }
 }

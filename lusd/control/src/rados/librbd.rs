@@ -2,7 +2,8 @@
 
 use super::ImageSnapshots;
 use lusd_safeguards::{
-    MirrorWait, mirror_wait, remove_unless_mirror_needs, stamp_snapshots, watch_full_copies,
+    MirrorWait, awaits_confirmation, mirror_wait, remove_unless_mirror_needs, stamp_snapshots,
+    watch_full_copies,
 };
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -222,9 +223,11 @@ impl RadosClient for CephClient {
             let features = features?;
             let object_map =
                 features.contains(Features::OBJECT_MAP).then(|| format!("rbd_object_map.{}", image.id()));
+            let mirror = mirror?;
             let facts = ImageFacts {
                 exclusive_lock: features.contains(Features::EXCLUSIVE_LOCK),
-                non_primary: mirror? == MirrorState::NonPrimary,
+                non_primary: mirror == MirrorState::NonPrimary,
+                unconfirmed: mirror == MirrorState::Primary && awaits_confirmation(&pool, image_id).await?,
                 same_image: image.id() == image_id,
             };
             let client = self.cluster.instance_id();

@@ -26,6 +26,22 @@ pub(super) fn base(entries: &[SnapshotEntry]) -> Option<usize> {
     entries.iter().rposition(is_base)
 }
 
+/// Plans the promotion of a copy that has only complete orphans since it was last primary. An interrupted promotion of an
+/// idle copy leaves that, because rbd-mirror takes the orphan for a newer transfer and removes the real one. A restarted
+/// rbd-mirror may also have removed an unfinished transfer, so the data is not certain.
+pub(super) fn after_pruning(entries: &[SnapshotEntry], stamp: Option<&Stamp>) -> Option<Plan> {
+    let mirrors = entries.iter().rev().filter_map(|entry| Some((entry.id, entry.mirror?)));
+    let since = Vec::from_iter(mirrors.take_while(|(_, mirror)| !mirror.is_primary));
+    let (base_id, _) = *since.last()?;
+    since.iter().all(|(_, mirror)| mirror.is_complete && mirror.source_id.is_none()).then(|| Plan {
+        data: DataState::Likely(stamp.map(|stamp| stamp.time_us).filter(|time_us| *time_us != 0)),
+        base_id,
+        edits: Vec::new(),
+        adds_orphan: false,
+        rolls_back: false,
+    })
+}
+
 /// Whether librbd rolls back, or would do so if no promotion had been interrupted.
 pub(super) fn is_unfinished(later: &[SnapshotEntry]) -> bool {
     later.iter().any(|entry| entry.mirror.is_some_and(|mirror| !mirror.is_complete))

@@ -3,7 +3,7 @@ use lusd_ceph::{MirrorSnapshot, SnapshotEntry, SnapshotKind};
 
 use super::DataState::{self, Consistent, Likely, Mixed, Outdated, Unknown};
 use super::Record;
-use super::plan::{after_foreign_promotion, base, plan};
+use super::plan::{after_foreign_promotion, after_pruning, base, plan};
 use crate::stamp::Stamp;
 
 /// Builds snapshots with the IDs 1, 2 and so on, and the times 10, 20 and so on. A copy's source has the ID plus 100.
@@ -86,6 +86,24 @@ fn full_copy_is_never_erased() {
     check("C I O", true, Likely(Some(7)), &[Complete(2), orphans(&[3], false)[0]]);
     check("C u I", true, Mixed, &orphans(&[2, 3], true));
     assert_eq!(base(&history("u I O")), None);
+}
+
+#[test]
+fn orphan_whose_transfer_was_pruned_keeps_the_data() {
+    for (snapshots, is_pruned) in [
+        ("O", true),
+        ("u O O", true),
+        ("X O", true),
+        ("", false),
+        ("X", false),
+        ("C O", false),
+        ("I O", false),
+        ("X o O", false),
+    ] {
+        let plan = after_pruning(&history(snapshots), Some(&stamp(100)));
+        let expected = is_pruned.then_some((Likely(Some(7)), false));
+        assert_eq!(plan.map(|plan| (plan.data, plan.rolls_back)), expected, "{snapshots}");
+    }
 }
 
 #[test]

@@ -260,7 +260,8 @@ pub(crate) fn non_primary_error(spec: &ImageSpec) -> Failure {
     Failure::new(
         Errno::EROFS,
         format!(
-            "image {spec} is the copy of a mirror that is primary elsewhere; make this one primary with: {}",
+            "image {spec} is the copy of a mirror that is primary elsewhere; if that site is lost, follow doc/site.md, \
+             and otherwise demote it there and run: {}",
             command!("rbd mirror image promote {}", spec)
         ),
     )

@@ -54,6 +54,7 @@ pub(crate) async fn inspect(session: &Session, map: &LusMap) -> Findings {
                 unprotected(&image_id, &header, &entries, &reports.remove(&image_id).unwrap_or_default());
             found.unprotected.extend(why.map(|why| match why {
                 Unprotected::NoPeer => (lu, MissingCopy::NoPeer),
+                Unprotected::NoReport => (lu, MissingCopy::NoReport),
                 Unprotected::FullCopy => (lu, MissingCopy::FullCopy),
                 Unprotected::OneTransfer => (lu, MissingCopy::OneTransfer),
             }));

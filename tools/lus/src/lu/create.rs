@@ -222,6 +222,7 @@ pub(super) async fn add(session: &Session, lu: &LuName, identity: &Identity) -> 
     let notes = notes
         .into_iter()
         .chain(encryption(&pool, spec).await)
+        .chain(unconfirmed_promotion(&pool, spec).await)
         .chain(foreign_locks(session, &pool, &changed.map, lu).await?);
     Ok(notes.fold(reply(&changed, lu, !changed.modified, changed.message.clone()), Reply::note))
 }
@@ -240,6 +241,18 @@ async fn restore_identity(
         identity.with_former(Former::read(&pool, &id).await?.as_ref(), &name, &id);
     notes.extend(identity.drop_taken_second_wwn(map, &name));
     Ok((identity, notes))
+}
+
+/// Returns a note if the daemons will not serve the image, because another tool has promoted it by force.
+async fn unconfirmed_promotion(pool: &Pool, spec: &ImageSpec) -> Option<String> {
+    let id = pool.image_id(spec.image()).await.ok()??;
+    lusd_safeguards::awaits_confirmation(pool, &id).await.ok()?.then(|| {
+        format!(
+            "image {spec} was not promoted by a completed lus map promote, so it may mix the data of two points in time; \
+             it is not served until you run: {}",
+            command!("lus map promote {} --yes-i-really-mean-it", spec)
+        )
+    })
 }
 
 /// Returns a note for the user if the image is LUKS-encrypted. Gives up after a short timeout if its data pool is

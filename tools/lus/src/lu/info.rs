@@ -162,10 +162,7 @@ pub(super) async fn info(session: &Session, name: &LuName) -> Result<Reply> {
         (ImageStatus::Opened { mirror: MirrorState::NonPrimary, .. }, Backend::Rbd { image, .. })
             if !lu.released =>
         {
-            Some(format!(
-                "waits for its image to be primary here: {}",
-                command!("rbd mirror image promote {}", image)
-            ))
+            Some(format!("waits for its image to be primary here: {}", command!("lus map promote {}", image)))
         }
         _ => step(map, lu, record.as_ref(), known, fenced),
     };

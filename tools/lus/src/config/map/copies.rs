@@ -6,7 +6,7 @@ use lusd_ceph::Pool;
 use lusd_safeguards::{CopyState, DataState, MirroredImage};
 use serde_json::json;
 
-use crate::cli::error::Result;
+use crate::cli::error::Failure;
 use crate::cli::output::Reply;
 use crate::cli::table::{Align, table};
 use crate::cluster::image;
@@ -21,24 +21,27 @@ pub(super) struct MirroredDisk {
     pub(super) image: MirroredImage,
 }
 
-/// Reads the mirrored ones among `images`, in the order of their names.
-pub(super) async fn inspect(session: &Session, images: &[FoundImage]) -> Result<Vec<MirroredDisk>> {
-    let mut disks = Vec::new();
+/// Reads the mirrored ones among `images`, in the order of their names. Also returns the errors of those that cannot be read.
+pub(super) async fn inspect(session: &Session, images: &[FoundImage]) -> (Vec<MirroredDisk>, Vec<Failure>) {
+    let (mut disks, mut failures) = (Vec::new(), Vec::new());
     let mut progress = Progress::new("checking disks", images.len());
     for found in images {
-        let pool = image::pool_by_id_or_name(&session.cluster, Some(found.pool_id), &found.image).await?;
-        if let Some(image) = MirroredImage::read(&pool, &found.image_id).await? {
-            disks.push(MirroredDisk {
-                name: found.image.clone(),
-                pool,
-                image_id: found.image_id.clone(),
-                image,
-            });
+        let read = async {
+            let pool = image::pool_by_id_or_name(&session.cluster, Some(found.pool_id), &found.image).await?;
+            let image = MirroredImage::read(&pool, &found.image_id).await?;
+            let (name, image_id) = (found.image.clone(), found.image_id.clone());
+            Ok::<_, Failure>(image.map(|image| MirroredDisk { name, pool, image_id, image }))
+        };
+        match read.await {
+            Ok(disk) => disks.extend(disk),
+            Err(failure) => {
+                failures.push(Failure::new(failure.errno, format!("{}: {}", found.image, failure.message)))
+            }
         }
         progress.advance(1);
     }
     disks.sort_by_cached_key(|disk| disk.name.to_string());
-    Ok(disks)
+    (disks, failures)
 }
 
 /// Shows each disk's role, and the state and time of its data. For a copy, that is the data after its promotion.

@@ -3,7 +3,6 @@
 use clap::Args;
 use lus_map::change;
 use lusd_ceph::Errno;
-use lusd_safeguards::{CopyState, DataState};
 
 use super::images::resolve_images;
 use super::{arrival, copies, host_steps};
@@ -46,10 +45,9 @@ impl EnableArgs {
             return Ok(Reply::done("the map is enabled"));
         }
         let images = resolve_images(session, &map).await?;
-        let disks = copies::inspect(session, &images.found).await?;
-        let is_unverified =
-            |state| matches!(state, CopyState::Primary { data: DataState::Unknown, is_by_lus: false });
-        let unverified = disks.iter().filter(|disk| is_unverified(disk.image.state()));
+        let (disks, unreadable) = copies::inspect(session, &images.found).await;
+        Failure::all(unreadable, "")?;
+        let unverified = disks.iter().filter(|disk| disk.image.is_unverified());
         let unverified = Vec::from_iter(unverified.map(|disk| disk.name.to_string())).join(", ");
         let doubt = (!unverified.is_empty()).then(|| {
             format!(
@@ -71,6 +69,9 @@ impl EnableArgs {
             session.change(|map, origin| change::enable::identify(map, origin, some)).await?;
         }
         let mut notes = arrival::prepare(session, &map, &images.found).await?;
+        for disk in &disks {
+            disk.image.accept().await?;
+        }
         let enabled = session.change(change::enable::enable).await?.into_reply();
         notes.extend(doubt.into_iter().chain(host_steps(&map)));
         if !images.replaced.is_empty() {

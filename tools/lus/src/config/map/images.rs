@@ -19,6 +19,8 @@ pub(super) struct Images {
     pub(super) replaced: Vec<String>,
     /// Names of the found images that are non-primary RBD mirror copies.
     copies: Vec<String>,
+    /// The errors of the images that could not be read.
+    pub(super) unreadable: Vec<Failure>,
 }
 
 impl Images {
@@ -53,10 +55,21 @@ impl Images {
     }
 }
 
+/// Looks up the images of all LUs, and fails if one cannot be read.
 pub(super) async fn resolve_images(session: &Session, map: &LusMap) -> Result<Images> {
+    let mut images = resolve_selected(session, map, |_| true).await?;
+    images.unreadable.pop().map_or(Ok(images), Err)
+}
+
+/// Looks up the images of some LUs, so that a pool which hangs need not hold up the others.
+pub(super) async fn resolve_selected(
+    session: &Session,
+    map: &LusMap,
+    is_selected: impl Fn(&Lu) -> bool,
+) -> Result<Images> {
     let (mut images, mut local) = (Images::default(), mirror_ids::LocalIds::default());
     let recorded = mirror_ids::load(session, map).await?;
-    for (lu, spec) in named(map) {
+    for (lu, spec) in named(map).filter(|(lu, _)| is_selected(lu)) {
         let found = async {
             let pool = image::pool(&session.cluster, spec).await?;
             let open = image::open_read_only(&pool, spec).await?;
@@ -79,7 +92,9 @@ pub(super) async fn resolve_images(session: &Session, map: &LusMap) -> Result<Im
                 images.copies.extend(copy.then(|| spec.to_string()));
             }
             Err(failure) if failure.errno == Errno::ENOENT => images.missing.push(spec.to_string()),
-            Err(failure) => return Err(failure),
+            Err(failure) => {
+                images.unreadable.push(Failure::new(failure.errno, format!("{spec}: {}", failure.message)))
+            }
         }
     }
     Ok(images)
@@ -113,7 +128,7 @@ mod tests {
     #[test]
     fn refusal_of_enable_names_everything_that_the_flag_confirms() {
         let [replaced, missing, copies] = ["rbd/a", "rbd/b", "rbd/c"].map(|name| vec![name.to_owned()]);
-        let refusal = Failure::all(Images { found: Vec::new(), missing, replaced, copies }.obstacles(), "")
+        let refusal = Failure::all(Images { missing, replaced, copies, ..Images::default() }.obstacles(), "")
             .unwrap_err();
         assert_eq!(refusal.errno, Errno::EPERM);
         assert!(["rbd/a", "rbd/b", "rbd/c"].iter().all(|name| refusal.message.contains(name)), "{refusal}");

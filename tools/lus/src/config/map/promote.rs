@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use clap::Args;
 use lus_map::change::lu::FoundImage;
-use lus_map::{Backend, LuName, LusMap, Refusal, command};
+use lus_map::{Backend, Lu, LuName, LusMap, Refusal, command};
 use lusd_ceph::Errno;
 use lusd_safeguards::{CopyState, DataState, MirroredImage};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use super::copies::{self, MirroredDisk};
-use super::images::resolve_images;
+use super::images::resolve_selected;
 use crate::cli::error::{Failure, Result};
 use crate::cli::options::Really;
 use crate::cli::output::{Reply, count, first_few, print_stderr};
@@ -39,7 +39,8 @@ The column DATA says what the disk contains after the promotion:
     none                 nothing usable, because the first copy or a resync has not ended
     unknown              any of these, because another tool has promoted the image, or the copy of a journal is empty
 
-A copy that is neither complete nor consistent is promoted only with --yes-i-really-mean-it. See doc/site.md.";
+A copy that is neither complete nor consistent is promoted only with --yes-i-really-mean-it. That flag also lets \
+the daemons serve a primary whose data is unknown. See doc/site.md.";
 
 /// How long the command waits for rbd-mirror to close an image. The OSDs drop the watch of a killed client after 30 s.
 const MIRROR_TIMEOUT: Duration = Duration::from_secs(45);
@@ -67,17 +68,21 @@ pub(crate) struct PromoteArgs {
 impl PromoteArgs {
     pub(super) async fn run(&self, session: &Session) -> Result<Reply> {
         let map = session.map().await?;
-        let (images, notes) = self.images(session, &map).await?;
-        let mut disks = copies::inspect(session, &images).await?;
         let mut failures = Vec::new();
+        let (images, notes) = self.images(session, &map, &mut failures).await?;
+        let (mut disks, mut unreadable) = copies::inspect(session, &images).await;
         if !self.dry_run {
             if self.force {
                 await_mirror_end(&disks).await?;
             }
-            failures = self.promote_all(disks).await;
-            disks = copies::inspect(session, &images).await?;
+            failures.append(&mut unreadable);
+            failures.extend(self.promote_all(disks).await);
+            (disks, unreadable) = copies::inspect(session, &images).await;
         }
-        let unmirrored = images.len() - disks.len();
+        let unmirrored = images.len() - disks.len() - unreadable.len();
+        failures.extend(unreadable);
+        failures.sort_by(|one, other| one.message.cmp(&other.message));
+        failures.dedup_by(|one, other| one.message == other.message);
         let mut reply = notes.into_iter().fold(copies::listing(&disks), Reply::note);
         if unmirrored > 0 {
             reply = reply.note(format!("not mirrored: {}", count(unmirrored, "disk")));
@@ -92,29 +97,34 @@ impl PromoteArgs {
     }
 
     /// Returns the images of the selected disks, and notes on the disks that have none here.
-    async fn images(&self, session: &Session, map: &LusMap) -> Result<(Vec<FoundImage>, Vec<String>)> {
+    async fn images(
+        &self,
+        session: &Session,
+        map: &LusMap,
+        failures: &mut Vec<Failure>,
+    ) -> Result<(Vec<FoundImage>, Vec<String>)> {
         let mut selected = Vec::new();
         for name in &self.lus {
             let lu = map.lu_by_current_name(name);
             selected
                 .push(lu.ok_or_else(|| Failure::not_found(Refusal::NoSuchLu(name.clone()).to_string()))?.id);
         }
+        let is_selected = |lu: &Lu| selected.is_empty() || selected.contains(&lu.id);
         let (mut found, mut notes) = (Vec::new(), Vec::new());
         if map.meta().is_enabled() {
-            for lu in map
-                .lus()
-                .filter(|lu| lu.trashed.is_none() && (selected.is_empty() || selected.contains(&lu.id)))
-            {
+            for lu in map.lus().filter(|lu| lu.trashed.is_none() && is_selected(lu)) {
                 let Backend::Rbd { image: spec, image_id } = &lu.backend else { continue };
-                let pool = image::pool_of(&session.cluster, lu, spec).await?;
-                found.push(found_in(&pool, lu, spec.clone(), image_id.clone()));
+                match image::pool_of(&session.cluster, lu, spec).await {
+                    Ok(pool) => found.push(found_in(&pool, lu, spec.clone(), image_id.clone())),
+                    Err(failure) => failures.push(failure),
+                }
             }
         } else {
-            let images = resolve_images(session, map).await?;
+            let images = resolve_selected(session, map, is_selected).await?;
             notes.extend(images.missing.iter().map(|name| format!("there is no image {name} here")));
             notes.extend((!images.replaced.is_empty()).then(|| images.describe_replaced()));
+            failures.extend(images.unreadable);
             found = images.found;
-            found.retain(|image| selected.is_empty() || selected.contains(&image.lu));
         }
         Ok((found, notes))
     }
@@ -132,7 +142,6 @@ impl PromoteArgs {
             failures.extend(ended.expect("a promotion does not panic").err());
             progress.advance(1);
         }
-        failures.sort_by(|one: &Failure, other| one.message.cmp(&other.message));
         failures
     }
 }
@@ -185,8 +194,7 @@ async fn promote(disk: MirroredDisk, force: bool, is_confirmed: bool) -> Result<
         CopyState::Copy { data, .. } if !data.is_certain() && !is_confirmed => {
             let doubt = match data {
                 DataState::Likely(_) => {
-                    "the site was lost in the transfer after a full copy, and the disk is consistent only if \
-                                         rbd-mirror was not restarted during that transfer"
+                    "the disk is consistent only if rbd-mirror was not restarted during its last transfer"
                 }
                 DataState::Mixed => {
                     "the site was lost in the transfer after a full copy, and the disk mixes two points in time"
@@ -199,6 +207,7 @@ async fn promote(disk: MirroredDisk, force: bool, is_confirmed: bool) -> Result<
             let again = command!("lus map promote {}", name) + if force { " --force" } else { "" };
             return refuse(Errno::EPERM, &format!("{doubt}; to accept that: {again} --yes-i-really-mean-it"));
         }
+        CopyState::Primary { .. } if is_confirmed => image.accept().await.map_err(failed)?,
         CopyState::Copy { .. } | CopyState::Primary { .. } => {}
     }
     match image.promote(force).await {
