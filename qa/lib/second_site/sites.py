@@ -56,6 +56,16 @@ class Site:
             qa.end(self.mirror)
             self.mirror = None
 
+    @contextlib.contextmanager
+    def mirror_paused(self) -> Iterator[None]:
+        if self.mirror is None:
+            raise qa.Failed(f"site {self.name} has no rbd-mirror")
+        self.mirror.send_signal(signal.SIGSTOP)
+        try:
+            yield
+        finally:
+            self.mirror.send_signal(signal.SIGCONT)
+
     def slow_link(self) -> None:
         """Delays this site's replies to the other site's rbd-mirror."""
         self.ceph("config", "set", PEER, "ms_inject_delay_probability", "1")
