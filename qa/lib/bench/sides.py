@@ -191,7 +191,9 @@ class Bench:
         qa.require(len(daemons) == 1, f"the bench needs a cluster with one LUS daemon, this one has {len(daemons)}: the LU may be placed on any")
         is_nvme = name in NVME_SIDES
         lun = 1 if is_nvme else 0
-        with (self._subsystem if is_nvme else self.cluster.target)(f"bench-{name}-{backend}") as target, self._image(name, backend), self._busy_image(name, backend) as busy:
+        # Each set of images gets a new target. After the restarts of a variant, LUS may not know that the old LUNs are unused.
+        title = f"bench-{name}-{backend}-{self.object_size}".lower()
+        with (self._subsystem if is_nvme else self.cluster.target)(title) as target, self._image(name, backend), self._busy_image(name, backend) as busy:
             try:
                 if backend in RBD_BACKENDS:
                     self.cluster.lus("lu", "add", _image(name))
