@@ -129,6 +129,7 @@ WRITTEN_FOR: tuple[tuple[tuple[str, ...], tuple[str, ...]], ...] = (
     (("lusd/ceph/src/monitor_list.rs", "lusd/control/src/map/reconnect*", "lusd/src/config/listen.rs"), ("qa replaced-monitors",)),
     (("lusd/ceph/src/key_source.rs", "lusd/src/app/connect.rs"), ("qa real-nodes",)),
     (("lusd/src/metrics/threads.rs", "tools/lus/src/status/top.rs"), ("qa measure",)),
+    (("lusd/block/src/shard/balance.rs", "lusd/tcp/src/listener.rs", "lusd/src/links.rs"), ("qa shards",)),
     (("lusd/block/src/barrier*", "lusd/tasks/src/forward*"), ("qa ocfs2",)),
     (("lusd/portal-helper/src/*",), ("suite stale-write",)),
     (("lusd/peer/src/*", "lus-map/src/liveness/*"), ("qa rejecting-firewall",)),
