@@ -124,8 +124,8 @@ pub(super) fn unprotected(map: &LusMap, lus: &[(LuId, MissingCopy)]) -> Option<H
             MissingCopy::NoReport => format!("no other site reports a copy; start its rbd-mirror, and then see: {status}"),
             MissingCopy::FullCopy => format!("the other site is making a full copy; to see its progress: {status}"),
             MissingCopy::OneTransfer => format!(
-                "the other site has not yet received a full copy and one more transfer; when {status} shows up+replaying, \
-                 run: {snapshot}"
+                "the other site has not yet received a full copy and one more transfer; if {status} shows split-brain, \
+                 resync the image there; when it shows up+replaying, run: {snapshot}"
             ),
         };
         Some(Detail::new(Subject::Lu(*id), format!("{name}: {text}")))

@@ -6,11 +6,13 @@ import json
 import pathlib
 import signal
 import subprocess
+import time
 from collections.abc import Iterator
 from typing import Any
 
 import clusters
 import qa
+import rados
 
 # isort: split
 import cluster as vstart  # clusters has added tools/lib to the path
@@ -24,6 +26,8 @@ EAGER = ("--rbd-mirror-pool-replayers-refresh-interval=2", "--rbd-mirror-image-s
 # With these, all transfers run at once, and each takes about 10 s for 64 objects over a slow link.
 PARALLEL = ("--rbd-mirror-concurrent-image-syncs=64", "--rbd-concurrent-management-ops=2")
 SLOW_LINK = {"ms_inject_delay_type": "osd", "ms_inject_delay_max": "0.3"}
+# rbd-mirror reacts to a new snapshot of its copy within this time.
+REACTION_S = 5
 PEER = "client.rbd-mirror-peer"
 # Snapshots take effect sooner.
 OPTIONS = ("paxos_propose_interval=0.2",)
@@ -57,14 +61,14 @@ class Site:
             self.mirror = None
 
     @contextlib.contextmanager
-    def mirror_paused(self) -> Iterator[None]:
-        if self.mirror is None:
-            raise qa.Failed(f"site {self.name} has no rbd-mirror")
-        self.mirror.send_signal(signal.SIGSTOP)
-        try:
+    def seemingly_mirrored(self, image: str) -> Iterator[None]:
+        """Watches the image as a second rbd-mirror would, so that a forced promotion waits even after the real one has let go."""
+        header, env = f"rbd_header.{self.cluster.rbd_json('info', image)['id']}", self.cluster.env
+        keyring = {"keyring": str(self.cluster.dir / "keyring")}
+        with rados.Rados(conffile=env["CEPH_CONF"], conf=keyring) as client, client.open_ioctx(POOL) as pool, contextlib.ExitStack() as watches:
+            for name in ("rbd_mirroring", header):
+                watches.enter_context(pool.watch(name, lambda *_: None))
             yield
-        finally:
-            self.mirror.send_signal(signal.SIGCONT)
 
     def slow_link(self) -> None:
         """Delays this site's replies to the other site's rbd-mirror."""
@@ -95,9 +99,24 @@ class Site:
 
     def interrupt_promotion(self, image: str) -> None:
         """Runs a forced promotion until it waits for rbd-mirror, as it does for ever if the other site was lost in a transfer."""
-        before = len(self.mirror_snapshots(image))
-        command = qa.spawn(["rbd", "mirror", "image", "promote", "--force", image], env=self.cluster.env, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
-        qa.await_true("the promotion has begun", lambda: len(self.mirror_snapshots(image)) > before or command.poll() is not None, MIRRORED_S, pause=0.5)
+        before = self.mirror_snapshots(image)[-1]["id"]
+        words = ["rbd", "mirror", "image", "promote", "--force", image]
+        with contextlib.nullcontext() if self.is_in_transfer(image) else self.seemingly_mirrored(image):
+            command = qa.spawn(words, env=self.cluster.env, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+
+            def has_begun() -> bool:
+                return command.poll() is not None or any(snap["id"] > before for snap in self.mirror_snapshots(image))
+
+            qa.await_true(f"the promotion of {image} has begun", has_begun, MIRRORED_S, pause=0.5)
+            time.sleep(REACTION_S)
+            command.kill()
+            qa.end(command)
+
+    def leave_lock(self, image: str) -> None:
+        """A client takes the image's lock and is killed, as at the end of an interrupted promotion."""
+        words = ["rbd", "bench", "--io-type=write", "--io-size=4K", "--io-total=1T", "--io-threads=1", image]
+        command = qa.spawn(words, env=self.cluster.env, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+        qa.await_true("the client has the lock", lambda: self.cluster.rbd_json("lock", "ls", image), MIRRORED_S, pause=0.5)
         command.kill()
         qa.end(command)
 

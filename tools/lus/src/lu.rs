@@ -41,7 +41,7 @@ mod schedule;
 mod shape;
 mod snap;
 mod step;
-mod takeover;
+pub(crate) mod takeover;
 mod trash;
 mod zeroes;
 

@@ -33,6 +33,10 @@ pub(super) fn after_pruning(entries: &[SnapshotEntry], stamp: Option<&Stamp>) ->
     let mirrors = entries.iter().rev().filter_map(|entry| Some((entry.id, entry.mirror?)));
     let since = Vec::from_iter(mirrors.take_while(|(_, mirror)| !mirror.is_primary));
     let (base_id, _) = *since.last()?;
+    // Without the other site's stamp, nothing shows that a transfer has ever replaced this site's own data.
+    if stamp.is_none() && base(entries).is_some() {
+        return None;
+    }
     since.iter().all(|(_, mirror)| mirror.is_complete && mirror.source_id.is_none()).then(|| Plan {
         data: DataState::Likely(stamp.map(|stamp| stamp.time_us).filter(|time_us| *time_us != 0)),
         base_id,

@@ -104,6 +104,7 @@ fn orphan_whose_transfer_was_pruned_keeps_the_data() {
         let expected = is_pruned.then_some((Likely(Some(7)), false));
         assert_eq!(plan.map(|plan| (plan.data, plan.rolls_back)), expected, "{snapshots}");
     }
+    assert!(after_pruning(&history("O"), None).is_some() && after_pruning(&history("X O"), None).is_none());
 }
 
 #[test]

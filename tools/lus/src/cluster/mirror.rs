@@ -47,11 +47,13 @@ pub(crate) async fn inspect(session: &Session, map: &LusMap) -> Findings {
     }
     let mut found = Findings::default();
     for (reports, images) in tasks.join_all().await {
+        let has_reports = reports.is_some();
         let (mut reports, twice) = reports.unwrap_or_default();
         found.primary_twice.extend(twice);
         for MirroredImage { lu, image_id, global_id, header, entries } in images.unwrap_or_default() {
             let why =
                 unprotected(&image_id, &header, &entries, &reports.remove(&image_id).unwrap_or_default());
+            let why = why.filter(|why| has_reports || *why != Unprotected::NoReport);
             found.unprotected.extend(why.map(|why| match why {
                 Unprotected::NoPeer => (lu, MissingCopy::NoPeer),
                 Unprotected::NoReport => (lu, MissingCopy::NoReport),

@@ -6,6 +6,7 @@ mod copies;
 mod enable;
 mod file;
 mod images;
+mod leftover_locks;
 pub(crate) mod lost;
 mod mirror_ids;
 mod promote;

@@ -84,7 +84,7 @@ async fn record_fence(session: &Session, holder: &Lock, addr: &ClientAddr, name:
 }
 
 /// Returns true if the lock holder is permanently blocklisted. Returns false if the blocklist cannot be read.
-pub(super) async fn is_fenced(session: &Session, lock: &Lock) -> bool {
+pub(crate) async fn is_fenced(session: &Session, lock: &Lock) -> bool {
     let Some(addr) = &lock.addr else { return false };
     blocklist_entry(&session.cluster, addr)
         .await
@@ -96,7 +96,7 @@ pub(super) async fn is_fenced(session: &Session, lock: &Lock) -> bool {
 ///
 /// # Errors
 /// Any monitor error.
-pub(super) async fn fence(cluster: &Cluster, addr: &ClientAddr) -> Result<()> {
+pub(crate) async fn fence(cluster: &Cluster, addr: &ClientAddr) -> Result<()> {
     let malformed = || Failure::new(Errno::EIO, format!("'{addr}' is not the address of a RADOS client"));
     let client = addr.as_str().parse().map_err(|_| malformed())?;
     Ok(cluster.blocklist_add(&client, EXPIRE).await?)

@@ -24,7 +24,7 @@ pub(super) async fn prepare(session: &Session, map: &LusMap, images: &[FoundImag
     let mut scopes = BTreeMap::<&SnapshotScope, Vec<&Schedule>>::new();
     map.schedules().for_each(|schedule| scopes.entry(&schedule.scope).or_default().push(schedule));
     let images: HashMap<LuId, &FoundImage> = images.iter().map(|found| (found.lu, found)).collect();
-    let (mut adopted, mut left) = (0, 0);
+    let (mut adopted, mut left) = (0, Vec::new());
     let mut progress = Progress::new("checking schedules", scopes.len());
     for (scope, schedules) in scopes {
         let mut snapshots = Snapshots::new();
@@ -41,7 +41,7 @@ pub(super) async fn prepare(session: &Session, map: &LusMap, images: &[FoundImag
         for set in &changes.new {
             adopted += usize::from(catalog.adopt(set).await?);
         }
-        left += changes.left;
+        left.extend(changes.left.iter().map(|name| format!("{name} of {}", map.describe_scope(scope))));
         progress.advance(1);
     }
     if adopted > 0 {
@@ -50,10 +50,11 @@ pub(super) async fn prepare(session: &Session, map: &LusMap, images: &[FoundImag
             count(adopted, "snapshot")
         ));
     }
-    if left > 0 {
+    if !left.is_empty() {
         notes.push(format!(
-            "the other site had kept {} beyond the schedules' counts, perhaps for holds; if nothing needs them, use lus lu snap rm",
-            count(left, "snapshot")
+            "no schedule will remove these snapshots, which exceed their schedules' counts: {}; the other site may have \
+             kept them for a hold or a transfer; if nothing needs them, use lus lu snap rm",
+            first_few(left.into_iter())
         ));
     }
     Ok(notes)
@@ -85,8 +86,8 @@ struct Changes {
     gone: Vec<SnapshotSet>,
     /// The sets to adopt, oldest first.
     new: Vec<SnapshotSet>,
-    /// The number of sets that are not adopted, because the other site has kept them longer than their schedule does.
-    left: usize,
+    /// The snapshot names of the sets that are not adopted, because the other site has kept them longer than their schedule does.
+    left: Vec<String>,
 }
 
 fn compare(map: &LusMap, schedules: &[&Schedule], known: &[SnapshotSet], snapshots: &Snapshots) -> Changes {
@@ -109,7 +110,7 @@ fn compare(map: &LusMap, schedules: &[&Schedule], known: &[SnapshotSet], snapsho
             if known.iter().any(|other| other.id == set.id) {
                 continue;
             }
-            if index < beyond_count { changes.left += 1 } else { changes.new.push(set) }
+            if index < beyond_count { changes.left.push(set.image_snapshot()) } else { changes.new.push(set) }
         }
     }
     changes.new.sort_by_key(|set| set.created);
@@ -144,7 +145,7 @@ mod tests {
             changes.new,
             [SnapshotSet { sequence: 3, ..set(7) }, SnapshotSet { sequence: 4, ..set(8) }]
         );
-        assert_eq!(changes.left, 1);
+        assert_eq!(changes.left, [name(3)]);
         assert!(
             compare(&map, &[&schedule], &[set(1)], &Snapshots::new()).gone.is_empty(),
             "the image is missing"

@@ -12,6 +12,7 @@ use tokio::time::{Instant, sleep};
 
 use super::copies::{self, MirroredDisk};
 use super::images::resolve_selected;
+use super::leftover_locks;
 use crate::cli::error::{Failure, Result};
 use crate::cli::options::Really;
 use crate::cli::output::{Reply, count, first_few, print_stderr};
@@ -69,7 +70,7 @@ impl PromoteArgs {
     pub(super) async fn run(&self, session: &Session) -> Result<Reply> {
         let map = session.map().await?;
         let mut failures = Vec::new();
-        let (images, notes) = self.images(session, &map, &mut failures).await?;
+        let (images, mut notes) = self.images(session, &map, &mut failures).await?;
         let (mut disks, mut unreadable) = copies::inspect(session, &images).await;
         if !self.dry_run {
             if self.force {
@@ -78,9 +79,20 @@ impl PromoteArgs {
             failures.append(&mut unreadable);
             failures.extend(self.promote_all(disks).await);
             (disks, unreadable) = copies::inspect(session, &images).await;
+            // With an enabled map, the holder may be any user of a disk, and health names it.
+            if !map.meta().is_enabled() {
+                match leftover_locks::fence_dead_holders(session, &map, &disks).await {
+                    Ok(found) => notes.extend(found),
+                    Err(failure) => failures.push(failure),
+                }
+            }
         }
         let unmirrored = images.len() - disks.len() - unreadable.len();
         failures.extend(unreadable);
+        if disks.is_empty() && failures.is_empty() {
+            let why = "no disk to promote has a mirrored image here; first restore the other site's backup: lus map restore FILE";
+            failures.push(Failure::not_found(why));
+        }
         failures.sort_by(|one, other| one.message.cmp(&other.message));
         failures.dedup_by(|one, other| one.message == other.message);
         let mut reply = notes.into_iter().fold(copies::listing(&disks), Reply::note);
