@@ -10,9 +10,10 @@ import time
 from collections.abc import Iterator
 from typing import Any
 
+import rados
+
 import clusters
 import qa
-import rados
 
 # isort: split
 import cluster as vstart  # clusters has added tools/lib to the path
