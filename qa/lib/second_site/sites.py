@@ -113,13 +113,14 @@ class Site:
             command.kill()
             qa.end(command)
 
-    def leave_lock(self, image: str) -> None:
-        """A client takes the image's lock and is killed, as at the end of an interrupted promotion."""
+    def leave_lock(self, image: str) -> str:
+        """A client takes the image's lock and is killed, as at the end of an interrupted promotion. Returns its address."""
         words = ["rbd", "bench", "--io-type=write", "--io-size=4K", "--io-total=1T", "--io-threads=1", image]
         command = qa.spawn(words, env=self.cluster.env, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
         qa.await_true("the client has the lock", lambda: self.cluster.rbd_json("lock", "ls", image), MIRRORED_S, pause=0.5)
         command.kill()
         qa.end(command)
+        return str(self.cluster.rbd_json("lock", "ls", image)[0]["address"])
 
 
 def connect(a: Site, b: Site) -> None:

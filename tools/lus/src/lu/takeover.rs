@@ -106,7 +106,7 @@ pub(crate) async fn fence(cluster: &Cluster, addr: &ClientAddr) -> Result<()> {
 ///
 /// # Errors
 /// Any monitor error.
-pub(super) async fn blocklist_entry(cluster: &Cluster, addr: &ClientAddr) -> Result<Option<BlocklistEntry>> {
+pub(crate) async fn blocklist_entry(cluster: &Cluster, addr: &ClientAddr) -> Result<Option<BlocklistEntry>> {
     let blocklist = cluster.blocklist().await?;
     Ok(blocklist
         .into_iter()

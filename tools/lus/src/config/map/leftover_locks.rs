@@ -5,13 +5,13 @@
 
 use std::time::Duration;
 
-use lus_map::{ClientAddr, LusMap};
-use lusd_ceph::Image;
+use lus_map::{ClientAddr, LusMap, command};
+use lusd_ceph::{Errno, Image};
 use lusd_safeguards::CopyState;
 use tokio::time::{Instant, sleep};
 
 use super::copies::MirroredDisk;
-use crate::cli::error::Result;
+use crate::cli::error::{Failure, Result};
 use crate::cli::output::print_stderr;
 use crate::cluster::image;
 use crate::cluster::session::Session;
@@ -21,41 +21,72 @@ use crate::lu::takeover;
 const WATCH_TIMEOUT: Duration = Duration::from_secs(45);
 const WATCH_POLL: Duration = Duration::from_secs(1);
 
-/// Fences the dead holders of the primaries' locks, so that the daemons break them. Returns notes on the locks.
+/// Fences the dead holders of the primaries' locks, so that the daemons break them. Returns notes on the locks, and
+/// the failures.
+///
+/// Call this before promoting the other images. librbd would blocklist the same client for only an hour when it breaks
+/// their locks. Ceph does not extend that entry, and the daemons do not accept it as a fence.
 pub(super) async fn fence_dead_holders(
     session: &Session,
     map: &LusMap,
     disks: &[MirroredDisk],
-) -> Result<Vec<String>> {
-    let (mut notes, deadline) = (Vec::new(), Instant::now() + WATCH_TIMEOUT);
+) -> (Vec<String>, Vec<Failure>) {
+    let (mut notes, mut failures, deadline) = (Vec::new(), Vec::new(), Instant::now() + WATCH_TIMEOUT);
     for disk in disks.iter().filter(|disk| matches!(disk.image.state(), CopyState::Primary { .. })) {
-        let mut has_waited = false;
-        while let Some(holder) = unfenced_holder(session, map, disk).await? {
-            if !is_watching(disk, &holder).await? {
-                takeover::fence(&session.cluster, &holder).await?;
-                notes.push(format!(
-                    "fenced {holder}, which had ended without releasing the lock of {}",
-                    disk.name
-                ));
-                break;
+        match fence_dead_holder(session, map, disk, deadline).await {
+            Ok(note) => notes.extend(note),
+            Err(failure) => {
+                failures.push(Failure::new(failure.errno, format!("{}: {}", disk.name, failure.message)));
             }
-            if Instant::now() >= deadline {
-                notes.push(format!(
-                    "{holder} has the lock of {}, which is not served until that client ends",
-                    disk.name
-                ));
-                break;
-            }
-            if !std::mem::replace(&mut has_waited, true) {
-                print_stderr(format_args!(
-                    "waiting until Ceph shows whether the holder of the lock of {} has ended",
-                    disk.name
-                ));
-            }
-            sleep(WATCH_POLL).await;
         }
     }
-    Ok(notes)
+    (notes, failures)
+}
+
+async fn fence_dead_holder(
+    session: &Session,
+    map: &LusMap,
+    disk: &MirroredDisk,
+    deadline: Instant,
+) -> Result<Option<String>> {
+    let (name, mut has_waited) = (&disk.name, false);
+    while let Some(holder) = unfenced_holder(session, map, disk).await? {
+        // A live client releases its lock before its watch, so the lock must be read again after the watchers.
+        if !is_watching(disk, &holder).await?
+            && unfenced_holder(session, map, disk).await?.as_ref() == Some(&holder)
+        {
+            fence(session, &holder).await?;
+            return Ok(Some(format!(
+                "fenced {holder}, which had ended without releasing the lock of {name}"
+            )));
+        }
+        if Instant::now() >= deadline {
+            return Ok(Some(format!(
+                "{holder} has the lock of {name}, which is not served until that client ends"
+            )));
+        }
+        if !std::mem::replace(&mut has_waited, true) {
+            print_stderr(format_args!(
+                "waiting until Ceph shows whether the holder of the lock of {name} has ended"
+            ));
+        }
+        sleep(WATCH_POLL).await;
+    }
+    Ok(None)
+}
+
+/// Fails unless the client's blocklist entry is permanent afterwards.
+async fn fence(session: &Session, client: &ClientAddr) -> Result<()> {
+    takeover::fence(&session.cluster, client).await?;
+    let entry = takeover::blocklist_entry(&session.cluster, client).await?;
+    let Some(entry) = entry.filter(|entry| !entry.is_permanent()) else { return Ok(()) };
+    let why = format!(
+        "the holder of its lock is on the blocklist only until {}, so no daemon may break the lock; make sure that \
+         this client is gone, and repeat the command after: {}",
+        entry.until,
+        command!("ceph osd blocklist rm {}", entry.addr)
+    );
+    Err(Failure::new(Errno::EBUSY, why))
 }
 
 async fn unfenced_holder(session: &Session, map: &LusMap, disk: &MirroredDisk) -> Result<Option<ClientAddr>> {

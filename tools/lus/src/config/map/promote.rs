@@ -77,21 +77,24 @@ impl PromoteArgs {
                 await_mirror_end(&disks).await?;
             }
             failures.append(&mut unreadable);
-            failures.extend(self.promote_all(disks).await);
-            (disks, unreadable) = copies::inspect(session, &images).await;
             // With an enabled map, the holder may be any user of a disk, and health names it.
             if !map.meta().is_enabled() {
-                match leftover_locks::fence_dead_holders(session, &map, &disks).await {
-                    Ok(found) => notes.extend(found),
-                    Err(failure) => failures.push(failure),
-                }
+                let (fenced, failed) = leftover_locks::fence_dead_holders(session, &map, &disks).await;
+                notes.extend(fenced);
+                failures.extend(failed);
             }
+            failures.extend(self.promote_all(disks).await);
+            (disks, unreadable) = copies::inspect(session, &images).await;
         }
         let unmirrored = images.len() - disks.len() - unreadable.len();
         failures.extend(unreadable);
         if disks.is_empty() && failures.is_empty() {
-            let why = "no disk to promote has a mirrored image here; first restore the other site's backup: lus map restore FILE";
-            failures.push(Failure::not_found(why));
+            let may_lack_restore = self.lus.is_empty() && notes.is_empty();
+            let advice =
+                "; if this is the second site, first restore the other site's backup: lus map restore FILE";
+            let advice = if may_lack_restore { advice } else { "" };
+            failures
+                .push(Failure::not_found(format!("no disk to promote has a mirrored image here{advice}")));
         }
         failures.sort_by(|one, other| one.message.cmp(&other.message));
         failures.dedup_by(|one, other| one.message == other.message);
@@ -212,7 +215,7 @@ async fn promote(disk: MirroredDisk, force: bool, is_confirmed: bool) -> Result<
                     "the site was lost in the transfer after a full copy, and the disk mixes two points in time"
                 }
                 DataState::Outdated => {
-                    "it has none of the writes that the other site has taken since this one was demoted"
+                    "it may have none of the writes that the other site has taken since this one was demoted"
                 }
                 _ => "the copy is empty, so its full copy may not have begun",
             };
