@@ -69,7 +69,8 @@ def ensure_sysroot() -> None:
         archive = HOME / "sysroot.tar"
         output_of("mmdebstrap", "--variant=extract", "--architectures=arm64", f"--include={','.join(LIBRARIES)}", release, archive, mirrors[0])
         SYSROOT.mkdir()
-        output_of("tar", "-C", SYSROOT, "--exclude=./dev", "--no-same-owner", "-xf", archive)
+        # The emulator prefers a path of the sysroot to this machine's, so an empty /tmp there would hide the tests' files from a listing.
+        output_of("tar", "-C", SYSROOT, "--exclude=./dev", "--exclude=./tmp", "--exclude=./var", "--no-same-owner", "-xf", archive)
         archive.unlink()
         for link in [path for path in SYSROOT.rglob("*") if path.is_symlink() and path.readlink().is_absolute()]:
             target = os.path.relpath(SYSROOT / link.readlink().relative_to("/"), link.parent)
