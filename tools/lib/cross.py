@@ -19,6 +19,8 @@ TARGET, GNU_TYPE = "aarch64-unknown-linux-gnu", "aarch64-linux-gnu"
 PACKAGES = {f"g++-{GNU_TYPE}": f"{GNU_TYPE}-g++", "mmdebstrap": "mmdebstrap", "qemu-user": "qemu-aarch64"}
 # The libraries of packages.BUILD.
 LIBRARIES = ("libc6-dev", "librados-dev", "libradospp-dev", "librbd-dev", "libssl-dev", "libtcmalloc-minimal4")
+# The emulator prefers a path of the sysroot to this machine's. An empty /tmp there would hide the tests' files from a listing.
+EXCLUDED = ("/dev", "/tmp", "/var")
 HOME = build.target_dir() / "cross"
 SYSROOT = HOME / "sysroot"
 EMULATOR = ("qemu-aarch64", "-L", str(SYSROOT))
@@ -54,7 +56,7 @@ def require_rust(install: bool) -> None:
 def ensure_sysroot() -> None:
     """Unpacks the libraries of this machine's Debian release, unless they are there."""
     release = platform.freedesktop_os_release().get("VERSION_CODENAME", "")
-    stamp, wanted = SYSROOT / "made-from", " ".join((release, *LIBRARIES))
+    stamp, wanted = SYSROOT / "made-from", " ".join((release, *LIBRARIES, *EXCLUDED))
     HOME.mkdir(parents=True, exist_ok=True)
     with open(HOME / "lock", "w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
@@ -69,8 +71,7 @@ def ensure_sysroot() -> None:
         archive = HOME / "sysroot.tar"
         output_of("mmdebstrap", "--variant=extract", "--architectures=arm64", f"--include={','.join(LIBRARIES)}", release, archive, mirrors[0])
         SYSROOT.mkdir()
-        # The emulator prefers a path of the sysroot to this machine's, so an empty /tmp there would hide the tests' files from a listing.
-        output_of("tar", "-C", SYSROOT, "--exclude=./dev", "--exclude=./tmp", "--exclude=./var", "--no-same-owner", "-xf", archive)
+        output_of("tar", "-C", SYSROOT, *(f"--exclude=.{folder}" for folder in EXCLUDED), "--no-same-owner", "-xf", archive)
         archive.unlink()
         for link in [path for path in SYSROOT.rglob("*") if path.is_symlink() and path.readlink().is_absolute()]:
             target = os.path.relpath(SYSROOT / link.readlink().relative_to("/"), link.parent)
