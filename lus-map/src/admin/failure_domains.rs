@@ -195,14 +195,15 @@ pub fn describe(
             commands.push(crate::command!("ceph osd pool set {} {} {}", lus_pool, key, wanted));
         }
     }
-    let caution = if images.size < map.size || images.min_size == 1 && map.min_size > 1 {
-        "; that would make the map less durable, so prefer three copies in three failure domains for both pools"
+    let advice = if images.size < map.size || images.min_size == 1 && map.min_size > 1 {
+        "prefer three copies in three failure domains for both pools, or give both the same CRUSH placement, which makes \
+         the map less durable"
     } else {
-        ""
+        "to give both the same CRUSH placement"
     };
     format!(
         "the loss of {domain} can stop the pool {lus_pool}, and with it every failover, although the pool {name} would survive; \
-         to give both the same CRUSH placement: {}{caution}",
+         {advice}: {}",
         commands.join(" && ")
     )
 }
@@ -290,6 +291,6 @@ mod tests {
             "{text}"
         );
         let text = describe("zone z0", (".lus", &pool(("hosts", 3, 2))), ("rbd", &pool(("zones", 2, 1))));
-        assert!(text.contains("min_size 1; that would make the map less durable"), "{text}");
+        assert!(text.contains("makes the map less durable: ceph ") && text.ends_with("min_size 1"), "{text}");
     }
 }
