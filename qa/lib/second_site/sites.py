@@ -5,6 +5,7 @@ import contextlib
 import json
 import pathlib
 import signal
+import struct
 import subprocess
 import time
 from collections.abc import Iterator
@@ -62,12 +63,20 @@ class Site:
             self.mirror = None
 
     @contextlib.contextmanager
+    def pool(self) -> Iterator[rados.Ioctx]:
+        """Opens the pool of the images with a new client."""
+        keyring = {"keyring": str(self.cluster.dir / "keyring")}
+        with rados.Rados(conffile=self.cluster.env["CEPH_CONF"], conf=keyring) as client, client.open_ioctx(POOL) as pool:
+            yield pool
+
+    def header(self, image: str) -> str:
+        return f"rbd_header.{self.cluster.rbd_json('info', image)['id']}"
+
+    @contextlib.contextmanager
     def seemingly_mirrored(self, image: str) -> Iterator[None]:
         """Watches the image as a second rbd-mirror would, so that a forced promotion waits even after the real one has let go."""
-        header, env = f"rbd_header.{self.cluster.rbd_json('info', image)['id']}", self.cluster.env
-        keyring = {"keyring": str(self.cluster.dir / "keyring")}
-        with rados.Rados(conffile=env["CEPH_CONF"], conf=keyring) as client, client.open_ioctx(POOL) as pool, contextlib.ExitStack() as watches:
-            for name in ("rbd_mirroring", header):
+        with self.pool() as pool, contextlib.ExitStack() as watches:
+            for name in ("rbd_mirroring", self.header(image)):
                 watches.enter_context(pool.watch(name, lambda *_: None))
             yield
 
@@ -113,14 +122,38 @@ class Site:
             command.kill()
             qa.end(command)
 
-    def leave_lock(self, image: str) -> str:
-        """A client takes the image's lock and is killed, as at the end of an interrupted promotion. Returns its address."""
+    def lock_holders(self, image: str) -> list[str]:
+        return [lock["address"] for lock in self.cluster.rbd_json("lock", "ls", image)]
+
+    @contextlib.contextmanager
+    def live_holder(self, image: str) -> Iterator[str]:
+        """A client takes the image's lock, and is killed at the end, as in an interrupted promotion. Yields its address."""
+        before = set(self.lock_holders(image))
         words = ["rbd", "bench", "--io-type=write", "--io-size=4K", "--io-total=1T", "--io-threads=1", image]
         command = qa.spawn(words, env=self.cluster.env, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
-        qa.await_true("the client has the lock", lambda: self.cluster.rbd_json("lock", "ls", image), MIRRORED_S, pause=0.5)
-        command.kill()
-        qa.end(command)
-        return str(self.cluster.rbd_json("lock", "ls", image)[0]["address"])
+        try:
+            qa.await_true("the client has the lock", lambda: set(self.lock_holders(image)) - before, MIRRORED_S, pause=0.5)
+            yield self.lock_holders(image)[0]
+        finally:
+            command.kill()
+            qa.end(command)
+
+    def leave_locks(self, *images: str) -> str:
+        """One client takes librbd's locks of all images, and ends without releasing them. Returns its address.
+
+        This calls the OSD's class directly, because librbd locks a non-primary image only for a moment."""
+
+        def text(value: str) -> bytes:
+            return struct.pack("<I", len(value)) + value.encode()
+
+        # cls_lock_lock_op: the name, the type "exclusive", the cookie, the tag, and no description, duration or flags.
+        request = text("rbd_lock") + b"\x01" + text("auto 1") + text("internal") + text("") + bytes(9)
+        with self.pool() as pool:
+            for image in images:
+                for lock in self.cluster.rbd_json("lock", "ls", image):
+                    self.cluster.rbd("lock", "rm", image, lock["id"], lock["locker"])
+                pool.execute(self.header(image), "lock", "lock", struct.pack("<BBI", 1, 1, len(request)) + request)
+        return self.lock_holders(images[0])[0]
 
 
 def connect(a: Site, b: Site) -> None:

@@ -12,7 +12,7 @@
 
 use std::time::Duration;
 
-use lus_map::{Backend, ClientAddr, LuName, LusMap, change};
+use lus_map::{Backend, ClientAddr, LuName, LusMap, change, command};
 use lusd_ceph::{BlocklistEntry, Cluster, Errno};
 
 use super::disk::no_such_lu;
@@ -53,34 +53,57 @@ pub(super) async fn takeover(session: &Session, name: &LuName, really: bool) -> 
         return Err(image::non_primary_error(spec));
     }
     let addr = fenceable(holder, name)?;
+    let repeat = command!("lus lu takeover {} --yes-i-really-mean-it", name);
     match blocklist_entry(&session.cluster, addr).await? {
         Some(entry) if entry.is_permanent() => {
-            return Ok(
-                Reply::done(format!("{} is already on the blocklist", label(holder))).note(next(&map, name))
-            );
+            Ok(Reply::done(format!("{} is already on the blocklist", label(holder))).note(next(&map, name)))
         }
-        Some(entry) => return Err(short_lived(holder, &entry, name)),
-        None if !really => return Err(confirmation_required(holder, name)),
-        None => fence(&session.cluster, addr).await?,
-    }
-    match blocklist_entry(&session.cluster, addr).await? {
-        Some(entry) if !entry.is_permanent() => Err(short_lived(holder, &entry, name)),
-        _ => {
+        Some(entry) => Err(short_lived(holder, &entry, &repeat)),
+        None if !really => Err(confirmation_required(holder, name)),
+        None => {
+            let reason = format!("{}, not of LUS, had the lock of {name}: taken over", holder.client);
+            let note = fence_holder(session, holder, addr, &reason, &repeat).await?;
             let reply =
                 Reply::done(format!("{} is on the blocklist now", label(holder))).note(next(&map, name));
-            Ok(match record_fence(session, holder, addr, name).await {
-                Ok(()) => reply,
-                Err(error) => reply.note(format!("lus events does not show it: {error}")),
-            })
+            Ok(note.into_iter().fold(reply, Reply::note))
         }
     }
 }
 
-/// Records the fence in the map, so that `lus events` shows it.
-async fn record_fence(session: &Session, holder: &Lock, addr: &ClientAddr, name: &LuName) -> Result<()> {
-    let reason = format!("{}, not of LUS, had the lock of {name}: taken over", holder.client);
-    session.change(|map, origin| change::fence::note(map, origin, addr, &reason)).await?;
-    Ok(())
+/// Blocklists a lock holder permanently, and records that with `reason` for `lus events`. Returns a note if only the
+/// record has failed.
+///
+/// # Errors
+/// Any monitor error, or that of [`require_permanent`], whose advice ends with the command `repeat`.
+pub(crate) async fn fence_holder(
+    session: &Session,
+    holder: &Lock,
+    addr: &ClientAddr,
+    reason: &str,
+    repeat: &str,
+) -> Result<Option<String>> {
+    fence(&session.cluster, addr).await?;
+    require_permanent(holder, blocklist_entry(&session.cluster, addr).await?.as_ref(), repeat)?;
+    let recorded = session.change(|map, origin| change::fence::note(map, origin, addr, reason)).await;
+    Ok(recorded.err().map(|error| format!("lus events does not show the fence: {error}")))
+}
+
+/// Checks the blocklist entry of a holder that was just fenced.
+///
+/// # Errors
+/// EBUSY if the entry is temporary, and EAGAIN if there is none.
+fn require_permanent(holder: &Lock, entry: Option<&BlocklistEntry>, repeat: &str) -> Result<()> {
+    match entry {
+        Some(entry) if entry.is_permanent() => Ok(()),
+        Some(entry) => Err(short_lived(holder, entry, repeat)),
+        None => Err(Failure::new(
+            Errno::EAGAIN,
+            format!(
+                "{} is not fenced, because somebody has just removed its blocklist entry. Find out why, then run: {repeat}",
+                label(holder)
+            ),
+        )),
+    }
 }
 
 /// Returns true if the lock holder is permanently blocklisted. Returns false if the blocklist cannot be read.
@@ -96,7 +119,7 @@ pub(crate) async fn is_fenced(session: &Session, lock: &Lock) -> bool {
 ///
 /// # Errors
 /// Any monitor error.
-pub(crate) async fn fence(cluster: &Cluster, addr: &ClientAddr) -> Result<()> {
+async fn fence(cluster: &Cluster, addr: &ClientAddr) -> Result<()> {
     let malformed = || Failure::new(Errno::EIO, format!("'{addr}' is not the address of a RADOS client"));
     let client = addr.as_str().parse().map_err(|_| malformed())?;
     Ok(cluster.blocklist_add(&client, EXPIRE).await?)
@@ -154,19 +177,15 @@ fn confirmation_required(holder: &Lock, name: &LuName) -> Failure {
 
 /// Builds the error for a lock holder that is already blocklisted, but only temporarily. The blocklist entry cannot be
 /// extended, and the client's in-flight writes could land once it expires.
-fn short_lived(holder: &Lock, entry: &BlocklistEntry, name: &LuName) -> Failure {
+fn short_lived(holder: &Lock, entry: &BlocklistEntry, repeat: &str) -> Failure {
     let BlocklistEntry { addr, until } = entry;
     Failure::new(
         Errno::EBUSY,
         format!(
             "{} was put on the blocklist by somebody else, until {until}, and that cannot be made longer. Make sure that this \
-             client is gone, then run: {}",
+             client is gone, then run: {} && {repeat}",
             label(holder),
-            lus_map::command!(
-                "ceph osd blocklist rm {} && lus lu takeover {} --yes-i-really-mean-it",
-                addr,
-                name
-            )
+            command!("ceph osd blocklist rm {}", addr)
         ),
     )
 }
@@ -182,7 +201,7 @@ fn next(map: &LusMap, name: &LuName) -> String {
         Some(owner) => {
             format!(
                 "lus.{owner} takes logical unit '{name}' within seconds; follow the progress with: {}",
-                lus_map::command!("lus lu info {}", name)
+                command!("lus lu info {}", name)
             )
         }
         None => format!("the next daemon that owns logical unit '{name}' takes it"),
@@ -215,13 +234,15 @@ mod tests {
         ));
         let addr = fenceable(&foreign, &name).unwrap().to_string();
         let entry = BlocklistEntry { addr, until: "2026-11-21T03:07:10Z".parse().unwrap() };
-        let short = short_lived(&foreign, &entry, &name).to_string();
+        let short = short_lived(&foreign, &entry, "lus lu takeover rbd/1").to_string();
         assert!(
             short.starts_with(
                 "Error EBUSY: client.9 (192.0.2.9:0/9) was put on the blocklist by somebody else"
             )
         );
-        assert!(short.contains("ceph osd blocklist rm 192.0.2.9:0/9 && lus lu takeover rbd/1 "), "{short}");
+        assert!(short.ends_with("ceph osd blocklist rm 192.0.2.9:0/9 && lus lu takeover rbd/1"), "{short}");
+        assert_eq!(require_permanent(&foreign, Some(&entry), "").unwrap_err().errno, Errno::EBUSY);
+        assert_eq!(require_permanent(&foreign, None, "").unwrap_err().errno, Errno::EAGAIN);
         let unknown = Lock { addr: None, ..foreign };
         assert_eq!(fenceable(&unknown, &name).unwrap_err().errno, Errno::EIO);
         assert_eq!(

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use lus_map::{ClientAddr, LusMap, command};
-use lusd_ceph::{Errno, Image};
+use lusd_ceph::Image;
 use lusd_safeguards::CopyState;
 use tokio::time::{Instant, sleep};
 
@@ -15,6 +15,7 @@ use crate::cli::error::{Failure, Result};
 use crate::cli::output::print_stderr;
 use crate::cluster::image;
 use crate::cluster::session::Session;
+use crate::cluster::state::Lock;
 use crate::lu::takeover;
 
 /// The OSDs drop the watch of a killed client after 30 s.
@@ -34,7 +35,7 @@ pub(super) async fn fence_dead_holders(
     let (mut notes, mut failures, deadline) = (Vec::new(), Vec::new(), Instant::now() + WATCH_TIMEOUT);
     for disk in disks.iter().filter(|disk| matches!(disk.image.state(), CopyState::Primary { .. })) {
         match fence_dead_holder(session, map, disk, deadline).await {
-            Ok(note) => notes.extend(note),
+            Ok(more) => notes.extend(more),
             Err(failure) => {
                 failures.push(Failure::new(failure.errno, format!("{}: {}", disk.name, failure.message)));
             }
@@ -48,22 +49,27 @@ async fn fence_dead_holder(
     map: &LusMap,
     disk: &MirroredDisk,
     deadline: Instant,
-) -> Result<Option<String>> {
+) -> Result<Vec<String>> {
     let (name, mut has_waited) = (&disk.name, false);
-    while let Some(holder) = unfenced_holder(session, map, disk).await? {
+    while let Some(lock) = unfenced_lock(session, map, disk).await?
+        && let Some(holder) = &lock.addr
+    {
         // A live client releases its lock before its watch, so the lock must be read again after the watchers.
-        if !is_watching(disk, &holder).await?
-            && unfenced_holder(session, map, disk).await?.as_ref() == Some(&holder)
+        if !is_watching(disk, holder).await?
+            && unfenced_lock(session, map, disk).await?.as_ref() == Some(&lock)
         {
-            fence(session, &holder).await?;
-            return Ok(Some(format!(
-                "fenced {holder}, which had ended without releasing the lock of {name}"
-            )));
+            let reason =
+                format!("{}, not of LUS, had ended without releasing the lock of {name}", lock.client);
+            let repeat = command!("lus map promote {}", name);
+            let mut notes =
+                vec![format!("fenced {holder}, which had ended without releasing the lock of {name}")];
+            notes.extend(takeover::fence_holder(session, &lock, holder, &reason, &repeat).await?);
+            return Ok(notes);
         }
         if Instant::now() >= deadline {
-            return Ok(Some(format!(
+            return Ok(vec![format!(
                 "{holder} has the lock of {name}, which is not served until that client ends"
-            )));
+            )]);
         }
         if !std::mem::replace(&mut has_waited, true) {
             print_stderr(format_args!(
@@ -72,27 +78,13 @@ async fn fence_dead_holder(
         }
         sleep(WATCH_POLL).await;
     }
-    Ok(None)
+    Ok(Vec::new())
 }
 
-/// Fails unless the client's blocklist entry is permanent afterwards.
-async fn fence(session: &Session, client: &ClientAddr) -> Result<()> {
-    takeover::fence(&session.cluster, client).await?;
-    let entry = takeover::blocklist_entry(&session.cluster, client).await?;
-    let Some(entry) = entry.filter(|entry| !entry.is_permanent()) else { return Ok(()) };
-    let why = format!(
-        "the holder of its lock is on the blocklist only until {}, so no daemon may break the lock; make sure that \
-         this client is gone, and repeat the command after: {}",
-        entry.until,
-        command!("ceph osd blocklist rm {}", entry.addr)
-    );
-    Err(Failure::new(Errno::EBUSY, why))
-}
-
-async fn unfenced_holder(session: &Session, map: &LusMap, disk: &MirroredDisk) -> Result<Option<ClientAddr>> {
+async fn unfenced_lock(session: &Session, map: &LusMap, disk: &MirroredDisk) -> Result<Option<Lock>> {
     for lock in image::locks(&disk.pool, &disk.image_id, map, None).await? {
         if lock.is_foreign() && !takeover::is_fenced(session, &lock).await {
-            return Ok(lock.addr);
+            return Ok(Some(lock));
         }
     }
     Ok(None)
