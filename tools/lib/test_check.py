@@ -113,6 +113,17 @@ class Tiers(unittest.TestCase):
         }.items():
             self.assertEqual([runs(test), runs(test, "--ci"), runs(test, "--full")], counts, test)
 
+    def test_each_slow_test_exists_and_only_the_default_tier_skips_it(self):
+        def skipped(*words):
+            with unittest.mock.patch.object(tiers.RustTests, "run") as run:
+                for name in ("tests", "tests data path"):
+                    chosen(*words)[name].run(None)
+            return [[word.removeprefix("--skip=") for word in call.args[2] if word.startswith("--skip=")] for call in run.call_args_list]
+
+        self.assertEqual([skipped(), skipped("--ci")], [[list(tiers.SLOW_TESTS)] * 2, [[], []]])
+        sources = "".join(path.read_text() for folder in ("lusd/tests", "tools") for path in (tiers.ROOT / folder).rglob("*.rs"))
+        self.assertEqual([name for name in tiers.SLOW_TESTS if f"fn {name.rpartition('::')[2]}" not in sources], [])
+
     def test_the_weekly_run_has_a_job_of_every_suite(self):
         run = {name.split()[1] for name in chosen("--weekly") if name.startswith(("suite ", "weekly "))}
         self.assertEqual(run, {path.name for path in tiers.SUITES.glob("[!.]*/")})

@@ -101,8 +101,16 @@ SOAK_FRAGMENTS = {"admin-model": "long", "thrash": "long", "calm": "overload", "
 DATA_PATH, SIMULATION, HOSTILE = "data_path", "simulation", "hostile"
 # The default tier runs the first of the seeds that --ci runs.
 FEW_SEEDS = {"LUS_SIM_SEEDS": "10"}
-# It also leaves these tests to --ci, because they simulate many minutes.
-LONG_SIMULATIONS = ("crashes::node_that_crashes_on_every_lu", "crashes::suspended_lu_is_retried")
+# It also leaves the tests whose names begin like this to --ci, because each takes about 10 s of CPU time or more.
+SLOW_TESTS = (
+    "crashes::node_that_crashes_on_every_lu",
+    "crashes::search_finds_",
+    "crashes::suspended_lu_is_retried",
+    "forwarding::memory::full_queues_for_a_disk_without_an_owner",
+    "tests::properties::apply_is_idempotent",
+    "tests::properties::lun_in_both_specs",
+    "tests::same_seed_produces_the_same_trace",
+)
 # The modules with the tests of every step and every rule. They take minutes, so --ci leaves them to --full.
 EXHAUSTIVE = "exhaustive::"
 # The filters that divide the simulations of --full into steps, so that an interruption loses only one part.
@@ -203,11 +211,9 @@ class Tiers:
 
         `staged` fits the steps into the stages of the release test, which needs no `simulation` because it runs the same seeds and more."""
         cluster, cargo = self._dev_cluster, self._cargo
-        static = {
-            "tools": self._command(*PYTHON, "-m", "unittest", "discover", "-s", ROOT / "tools" / "lib"),
-            "mgr module": self._command(*PYTHON, ROOT / "tools" / "mgr" / "test_lus.py"),
-        }
+        static = {"mgr module": self._command(*PYTHON, ROOT / "tools" / "mgr" / "test_lus.py")}
         static_in_ci = {
+            "tools": self._command(*PYTHON, "-m", "unittest", "discover", "-s", ROOT / "tools" / "lib"),
             "format": self._command(cargo, "fmt", "--all", "--check"),
             "format fuzz": self._command(cargo, "fmt", "--manifest-path", QA / "fuzz" / "Cargo.toml", "--check"),
             "layout": self._layout,
@@ -227,13 +233,13 @@ class Tiers:
             "deny": lambda context: deny.policy(context, cargo, self._dev),
             "deny advisories": lambda context: deny.advisories(context, cargo, self._dev),
         }
+        skips = [] if ci else [f"--skip={name}" for name in SLOW_TESTS]
         tests = {
-            "tests": self._rust(lambda program: not program.needs_cluster and program.name not in (DATA_PATH, SIMULATION, HOSTILE), "--test-threads=4"),
+            "tests": self._rust(lambda program: not program.needs_cluster and program.name not in (DATA_PATH, SIMULATION, HOSTILE), "--test-threads=4", *skips),
             # The tests of the data path mostly wait for their virtual clocks.
-            "tests data path": self._rust(lambda program: program.name == DATA_PATH, "--test-threads=6"),
+            "tests data path": self._rust(lambda program: program.name == DATA_PATH, "--test-threads=6", *skips),
         }
-        skips = [f"--skip={name}" for name in (EXHAUSTIVE, *(() if ci else LONG_SIMULATIONS))]
-        simulate = self._rust(lambda program: program.name == SIMULATION, *skips, env=None if ci else FEW_SEEDS)
+        simulate = self._rust(lambda program: program.name == SIMULATION, f"--skip={EXHAUSTIVE}", *skips, env=None if ci else FEW_SEEDS)
         # It uses the CPU time that the tests of the data path leave.
         simulations = [Step("tests simulation", simulate, beside=True, after=("tests",), needs=(BUILD,))] if simulation else []
 

@@ -440,5 +440,13 @@ impl Initiator {
 
 /// Deterministic test data that varies with the offset and the seed.
 pub(crate) fn pattern(seed: u32, len: usize) -> Vec<u8> {
-    (0..len as u32).map(|i| ((i ^ seed.rotate_left(13)).wrapping_mul(0x9e37_79b9) >> 24) as u8).collect()
+    let mut data = vec![0; len];
+    let (bytes, key) = (data.as_mut_slice(), seed.rotate_left(13));
+    // Without optimization, an iterator takes several times as long.
+    let mut at = 0;
+    while at < len {
+        bytes[at] = ((at as u32 ^ key).wrapping_mul(0x9e37_79b9) >> 24) as u8;
+        at += 1;
+    }
+    data
 }
