@@ -280,15 +280,10 @@ pub(crate) async fn foreign_locks(
     let Some(Backend::Rbd { image_id, .. }) = map.lu_named(name).map(|lu| &lu.backend) else {
         return Ok(Vec::new());
     };
-    let mut notes = Vec::new();
-    for lock in image::locks(pool, image_id, map, None).await? {
-        if lock.is_foreign() && !takeover::is_fenced(session, &lock).await {
-            notes.push(format!(
-                "image {name} is in use by {lock}: it will be served once that client releases it"
-            ));
-        }
-    }
-    Ok(notes)
+    let blocking = takeover::blocking_lock(session, image::locks(pool, image_id, map, None).await?).await;
+    Ok(Vec::from_iter(blocking.map(|lock| {
+        format!("image {name} is in use by {lock}: it will be served once that client releases it")
+    })))
 }
 
 /// Handles an LU that already exists. Succeeds if its size and identity match the request.

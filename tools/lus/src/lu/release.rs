@@ -13,12 +13,13 @@ use lusd_ceph::{Errno, Image, ImageLocation, OpenMode, Pool, TrashSource};
 use tokio::time::Instant;
 
 use super::disk::no_such_lu;
-use super::migrate;
 use super::progress::progress;
+use super::{migrate, takeover};
 use crate::cli::error::{Failure, Result};
 use crate::cli::output::Reply;
 use crate::cli::size::Size;
 use crate::cluster::session::Session;
+use crate::cluster::state::Lock;
 use crate::cluster::{caps, image};
 
 /// Timeout for a daemon to drain an LU and release its image: the daemon's own drain timeout plus a few seconds.
@@ -170,14 +171,25 @@ pub(super) async fn reacquire(
         }
         Some(from) => return Err(Failure::invalid(format!("{from} is not an image"))),
     };
+    // List the lock holders before the map is read again, so that a daemon's new client is not taken for a foreign one.
+    let lockers =
+        image::lockers(&image::pool(&session.cluster, &found.image).await?, &found.image_id).await?;
     session.claimed()?;
     if from.is_some() {
         migrate::forget_lost(session, lu).await?;
     }
     let mut changed =
         session.change(|map, origin| change::lu::reacquire(map, origin, name, Some(&found))).await?;
-    if let Some(suspension) = remaining_suspension(&changed.map, &[lu.id]) {
-        changed.message = format!("logical unit '{name}' is reacquired, but {suspension}");
+    let locks = lockers.iter().map(|locker| Lock::of(locker, &changed.map, None)).collect();
+    let locked = takeover::blocking_lock(session, locks).await.map(|lock| {
+        format!(
+            "it is not served until {lock} releases its lock; if that client has died: {}",
+            command!("lus lu takeover {}", changed.map.lu_name(&lu.id))
+        )
+    });
+    let obstacles = Vec::from_iter(locked.into_iter().chain(remaining_suspension(&changed.map, &[lu.id])));
+    if !obstacles.is_empty() {
+        changed.message = format!("logical unit '{name}' is reacquired, but {}", obstacles.join("\n"));
     }
     Ok(changed.into_reply())
 }

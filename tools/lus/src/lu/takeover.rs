@@ -106,6 +106,16 @@ fn require_permanent(holder: &Lock, entry: Option<&BlocklistEntry>, repeat: &str
     }
 }
 
+/// Returns the one of `locks` that keeps the daemons from serving the image: its holder is outside of LUS, and not fenced.
+pub(crate) async fn blocking_lock(session: &Session, locks: Vec<Lock>) -> Option<Lock> {
+    for lock in locks {
+        if lock.is_foreign() && !is_fenced(session, &lock).await {
+            return Some(lock);
+        }
+    }
+    None
+}
+
 /// Returns true if the lock holder is permanently blocklisted. Returns false if the blocklist cannot be read.
 pub(crate) async fn is_fenced(session: &Session, lock: &Lock) -> bool {
     let Some(addr) = &lock.addr else { return false };

@@ -298,6 +298,23 @@ fn lu_takeover_blocklists_a_non_lus_lock_holder_only_with_confirmation() {
 }
 
 #[test]
+fn reacquire_names_the_client_that_keeps_the_disk_from_being_served() {
+    let f = Fixture::new();
+    let image = format!("{IMAGES}/{}", unique("kept"));
+    f.lus(&format!("lu create {image} 64M")).message();
+    f.lus(&format!("lu release {image}")).message();
+    let lock_holder = lock_image(&f, &image);
+    let reacquire = || f.lus(&format!("lu reacquire {image}")).message().to_owned();
+    let message = reacquire();
+    assert!(message.contains("is reacquired, but it is not served until FOREIGN client"), "{message}");
+    assert!(message.contains(lock_holder.addr.as_str()), "{message}");
+    assert!(message.ends_with(&format!(": lus lu takeover {image}")), "{message}");
+    f.lus(&format!("lu takeover {image} --yes-i-really-mean-it")).message();
+    assert!(!reacquire().contains("FOREIGN"));
+    close_holder(&f, lock_holder);
+}
+
+#[test]
 fn takeover_is_refused_while_the_lock_holder_has_a_temporary_blocklist_entry() {
     let f = Fixture::new();
     let image = format!("{IMAGES}/{}", unique("short"));

@@ -58,8 +58,7 @@ async fn fence_dead_holder(
         if !is_watching(disk, holder).await?
             && unfenced_lock(session, map, disk).await?.as_ref() == Some(&lock)
         {
-            let reason =
-                format!("{}, not of LUS, had ended without releasing the lock of {name}", lock.client);
+            let reason = format!("{} had ended without releasing the lock of {name}", lock.client);
             let repeat = command!("lus map promote {}", name);
             let mut notes =
                 vec![format!("fenced {holder}, which had ended without releasing the lock of {name}")];
@@ -82,12 +81,8 @@ async fn fence_dead_holder(
 }
 
 async fn unfenced_lock(session: &Session, map: &LusMap, disk: &MirroredDisk) -> Result<Option<Lock>> {
-    for lock in image::locks(&disk.pool, &disk.image_id, map, None).await? {
-        if lock.is_foreign() && !takeover::is_fenced(session, &lock).await {
-            return Ok(Some(lock));
-        }
-    }
-    Ok(None)
+    let locks = image::locks(&disk.pool, &disk.image_id, map, None).await?;
+    Ok(takeover::blocking_lock(session, locks).await)
 }
 
 async fn is_watching(disk: &MirroredDisk, client: &ClientAddr) -> Result<bool> {
