@@ -5,6 +5,8 @@ name: release
 on:
   push:
     tags: ["v[0-9]*"]
+  # A manual run is a rehearsal. It makes the release's files, and publishes nothing.
+  workflow_dispatch:
 
 permissions:
   contents: read
@@ -20,7 +22,12 @@ jobs:
       # Debian 12, with the version in rust-toolchain.toml. check.yml explains the options.
       image: rust:1.95.0-bookworm
       options: --privileged --init --sysctl net.ipv6.conf.all.disable_ipv6=0
+      volumes:
+        - /usr/local/lib/android:/unused/android
+        - /usr/share/dotnet:/unused/dotnet
     steps:
+      - name: Make room for the builds and the guests
+        run: find /unused -mindepth 2 -delete
       - uses: actions/checkout@v4
         with:
           # The upgrade tests build the last release.
@@ -29,6 +36,7 @@ jobs:
       - name: Let root use the checkout
         run: git config --system --add safe.directory "$GITHUB_WORKSPACE"
       - name: Check the tag and the maintainer
+        if: github.event_name == 'push'
         run: |
           grep -qxF "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml || { echo "Cargo.toml does not have the tag's version"; exit 1; }
           if grep '^Maintainer:.*example\.com' tools/debian/control; then echo "replace this placeholder"; exit 1; fi
@@ -36,6 +44,8 @@ jobs:
         uses: anchore/sbom-action/download-syft@v0
         with:
           syft-version: v1.44.0
+      - name: Build the manual first, so that a broken link does not cost the tests
+        run: tools/site --install
       - name: Run the release test
         run: .ci/run --full
       - name: Make the release's files
@@ -55,6 +65,7 @@ jobs:
           path: logs.tar.gz
 
   image:
+    if: github.event_name == 'push'
     needs: build
     runs-on: ubuntu-24.04
     permissions:
