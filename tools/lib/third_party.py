@@ -24,8 +24,10 @@ _RULE = "=" * 79
 _PREFACE = f"""\
 The programs of LUS contain the crates that this file lists, and the standard
 library of Rust, which is copyright The Rust Project Developers and used under
-the Apache License 2.0. They load Ceph's libraries, OpenSSL and tcmalloc from
-the system, whose packages have their own notices.
+the Apache License 2.0. That library includes further crates, such as addr2line,
+gimli and rustc-demangle, which are used under the same licence.
+The programs load Ceph's libraries, OpenSSL and tcmalloc from the system, whose
+packages have their own notices.
 
 {_RULE}
 The Apache License 2.0, for LUS and for each crate that offers it without a text

@@ -101,7 +101,7 @@ SOAK_FRAGMENTS = {"admin-model": "long", "thrash": "long", "calm": "overload", "
 DATA_PATH, SIMULATION, HOSTILE = "data_path", "simulation", "hostile"
 # The default tier runs the first of the seeds that --ci runs.
 FEW_SEEDS = {"LUS_SIM_SEEDS": "10"}
-# It also leaves the tests whose names begin like this to --ci, because each takes about 10 s of CPU time or more.
+# It also leaves the tests whose names contain one of these texts to --ci, because each takes about 10 s of CPU time or more.
 SLOW_TESTS = (
     "crashes::node_that_crashes_on_every_lu",
     "crashes::search_finds_",

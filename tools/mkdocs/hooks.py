@@ -1,5 +1,6 @@
 """MkDocs hooks. The search prefers the pages for users and works without a web server, and names do not break across lines."""
 
+import importlib.metadata
 import json
 import pathlib
 import re
@@ -38,7 +39,12 @@ def on_post_page(output: str, **_: object) -> str:
 
 
 def on_post_build(config: Mapping[str, Any]) -> None:
-    """Embeds the theme's only worker in the script that each page loads first."""
+    """Embeds the theme's only worker in the script that each page loads first, and adds the theme's licence."""
     site = pathlib.Path(config["site_dir"])
+    (licence,) = (file for file in importlib.metadata.files("mkdocs-material") or () if file.match("*.dist-info/licenses/LICENSE"))
+    (site / "assets/LICENSE").write_text(licence.read_text())
+    # These work only if the site's address is known.
+    for name in ("404.html", "sitemap.xml", "sitemap.xml.gz"):
+        (site / name).unlink()
     (worker,) = site.glob("assets/javascripts/workers/*.js")
     (site / config["extra"]["polyfills"][0]).write_text(SCRIPT % json.dumps(worker.read_text()))
