@@ -12,7 +12,7 @@ permissions:
   contents: read
 
 concurrency:
-  group: release
+  group: release-${{ github.event_name }}
 
 jobs:
   build:
@@ -35,10 +35,12 @@ jobs:
           persist-credentials: false
       - name: Let root use the checkout
         run: git config --system --add safe.directory "$GITHUB_WORKSPACE"
-      - name: Check the tag and the maintainer
+      - name: Check the tag
         if: github.event_name == 'push'
         run: |
           grep -qxF "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml || { echo "Cargo.toml does not have the tag's version"; exit 1; }
+      - name: Check the maintainer
+        run: |
           if grep '^Maintainer:.*example\.com' tools/debian/control; then echo "replace this placeholder"; exit 1; fi
       - name: Install syft
         uses: anchore/sbom-action/download-syft@v0
