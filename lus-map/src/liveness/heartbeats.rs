@@ -12,6 +12,10 @@
 //! next probe is overdue too. If the instance acknowledged a probe after its heartbeats stopped, only the peer link is
 //! broken, and missing heartbeats prove nothing. The instance must then miss probes for [`HEARTBEAT_GRACE`], the same
 //! timeout as for heartbeats.
+//!
+//! An instance that reports that it cannot serve is dead after one missed probe, unless RADOS has also failed this daemon
+//! during that report. After an outage of Ceph, the daemons get their watches back one by one, so it then has the same
+//! timeout.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -80,12 +84,21 @@ pub struct HeartbeatDetector {
     last_probe: Option<CompletedProbe>,
     /// Start time of the newest liveness probe, which may still be in flight.
     newest: Option<Duration>,
+    /// End time of the last probe that failed, was slow, or lacked this daemon's own acknowledgement.
+    last_failure: Option<Duration>,
 }
 
 impl HeartbeatDetector {
     /// Creates a detector for the daemon instance `me`.
     pub fn new(me: InstanceKey) -> Self {
-        Self { me, rules: Rules::ALL, history: BTreeMap::new(), last_probe: None, newest: None }
+        Self {
+            me,
+            rules: Rules::ALL,
+            history: BTreeMap::new(),
+            last_probe: None,
+            newest: None,
+            last_failure: None,
+        }
     }
 
     /// Creates a detector with some rules disabled, for tests and the simulation.
@@ -129,9 +142,11 @@ impl HeartbeatDetector {
         let probe = probe.ok();
         // The probe is inconclusive if this daemon's own acknowledgement is missing (RADOS is unhealthy), or if an
         // acknowledgement without a daemon name could have come from the suspected instance.
-        let conclusive = probe.is_some_and(|probe| {
-            took <= PROBE_DURATION_MAX && probe.present.contains(&self.me) && probe.unidentified == 0
-        });
+        let working = probe.filter(|probe| took <= PROBE_DURATION_MAX && probe.present.contains(&self.me));
+        let conclusive = working.is_some_and(|probe| probe.unidentified == 0);
+        if working.is_none() {
+            self.last_failure = Some(started + took);
+        }
         // A daemon's earlier missed probes still count only if this probe closely follows the previous one. Otherwise
         // they belong to an earlier outage.
         let consecutive =
@@ -203,8 +218,12 @@ impl HeartbeatDetector {
         if age(ended.at) >= PROBE_AGE_MAX || age(ended.started) > since {
             return false;
         }
-        if !self.rules.grace || seen.cut.is_some() {
+        if !self.rules.grace {
             return true;
+        }
+        if seen.cut.is_some() {
+            let shared_outage = self.last_failure.is_some_and(|failure| age(failure) < since);
+            return !shared_outage || ended.at.saturating_sub(missed) >= HEARTBEAT_GRACE;
         }
         let waits =
             self.newest.is_some_and(|called| called > ended.started && age(called) >= PROBE_DURATION_TYPICAL);
@@ -293,6 +312,26 @@ mod tests {
         assert!(!detector.needs_probe(NOW, &nofailover, &seen));
         let down = without(&led_by(&map, "b"), "a");
         assert!(detector.verdicts(NOW, &down, &seen).is_empty(), "a down daemon gives no verdicts");
+    }
+
+    #[test]
+    fn daemon_that_reports_a_shared_outage_has_time_to_get_its_watch_back() {
+        let map = led_by(&map_of(&["a", "b", "c"]), "a");
+        let reported = Duration::from_secs(13);
+        // Returns how long b misses probes before its verdict, if a's own probes have failed until `failed_until`.
+        let delay = |failed_until: Duration| {
+            let mut detector = HeartbeatDetector::new(start(&map, "a"));
+            detector.probe_completed(failed_until - reported, reported, &map, Err(()));
+            let mut seen = view_of_a(&map, Reach::Connected, Reach::Connected);
+            (0..1000).map(|probes| MOMENT * probes).find(|&waited| {
+                let probe = probe_result(&map, &["a", "c"]);
+                detector.probe_completed(NOW + waited, MOMENT, &map, Ok::<_, ()>(&probe));
+                seen.own.get_mut(&start(&map, "b")).unwrap().cut = Some(reported + waited);
+                !detector.verdicts(NOW + waited + MOMENT, &map, &seen).is_empty()
+            })
+        };
+        assert_eq!(delay(NOW), Some(HEARTBEAT_GRACE - MOMENT));
+        assert_eq!(delay(NOW - 2 * reported), Some(Duration::ZERO), "that outage ended before b's report");
     }
 
     #[test]
