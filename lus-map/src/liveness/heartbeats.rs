@@ -14,8 +14,8 @@
 //! timeout as for heartbeats.
 //!
 //! An instance that reports that it cannot serve is dead after one missed probe, unless RADOS has also failed this daemon
-//! during that report. After an outage of Ceph, the daemons get their watches back one by one, so it then has the same
-//! timeout.
+//! during that report or shortly before. After an outage of Ceph, the daemons get their watches back one by one, so the
+//! instance must then miss probes for [`WATCH_TIMEOUT`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -23,6 +23,7 @@ use std::time::Duration;
 use crate::liveness::connectivity::{Connectivity, PeerStatus, Reach};
 use crate::liveness::limits::{
     HEARTBEAT_GRACE, HEARTBEAT_INTERVAL, PROBE_AGE_MAX, PROBE_DURATION_MAX, PROBE_DURATION_TYPICAL,
+    WATCH_TIMEOUT,
 };
 use crate::liveness::watchers::Verdict;
 use crate::map::LusMap;
@@ -222,8 +223,9 @@ impl HeartbeatDetector {
             return true;
         }
         if seen.cut.is_some() {
-            let shared_outage = self.last_failure.is_some_and(|failure| age(failure) < since);
-            return !shared_outage || ended.at.saturating_sub(missed) >= HEARTBEAT_GRACE;
+            // One reply from Ceph ends a report, so a daemon that is still reconnecting may begin another one.
+            let shared_outage = self.last_failure.is_some_and(|failure| age(failure) < since + WATCH_TIMEOUT);
+            return !shared_outage || ended.at.saturating_sub(missed) >= WATCH_TIMEOUT;
         }
         let waits =
             self.newest.is_some_and(|called| called > ended.started && age(called) >= PROBE_DURATION_TYPICAL);
@@ -330,7 +332,8 @@ mod tests {
                 !detector.verdicts(NOW + waited + MOMENT, &map, &seen).is_empty()
             })
         };
-        assert_eq!(delay(NOW), Some(HEARTBEAT_GRACE - MOMENT));
+        assert_eq!(delay(NOW), Some(WATCH_TIMEOUT - MOMENT));
+        assert_eq!(delay(NOW - reported - 100 * MOMENT), delay(NOW), "b's report began again");
         assert_eq!(delay(NOW - 2 * reported), Some(Duration::ZERO), "that outage ended before b's report");
     }
 
