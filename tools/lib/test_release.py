@@ -8,6 +8,7 @@ import tempfile
 import unittest
 import unittest.mock
 
+import cross
 import release
 import release_test
 import results
@@ -38,6 +39,9 @@ class ReleaseTest(unittest.TestCase):
         (self.root / release.CHART).mkdir(parents=True)
         (self.root / release.CHART / "linked").symlink_to("../../site")
         self.enterContext(unittest.mock.patch.multiple(third_party, require_syft=lambda: None, write_sbom=lambda _root, _version, path: path.touch()))
+        # The scripts compile nothing, so the result must not depend on the targets that this machine's Rust has.
+        self.enterContext(unittest.mock.patch.object(cross, "native", return_value="amd64"))
+        self.require_rust = self.enterContext(unittest.mock.patch.object(cross, "require_rust"))
         self.git("init")
         with (self.root / ".git/config").open("a") as config:
             config.write("[user]\nname=Test\nemail=test@example.com\n[commit]\ngpgsign=no\n[tag]\ngpgsign=no\n")
@@ -83,6 +87,12 @@ class ReleaseTest(unittest.TestCase):
         release.make(self.root, self.output, False, architectures=["amd64"])
         # doc/install.md unpacks this pattern in /.
         self.assertEqual([path.name for path in self.output.glob("lus-*.tar.gz")], ["lus-1.2.0-amd64.tar.gz"])
+
+    def test_a_missing_cross_compiler_is_reported_before_any_build(self):
+        self.require_rust.side_effect = Failure("Rust lacks the target")
+        self.assert_refused("Rust lacks the target")
+        self.assertFalse((self.root / "target/site").exists())
+        release.make(self.root, self.output, False, architectures=["amd64"])
 
     def test_a_version_that_the_changelog_lacks_is_refused(self):
         for version, sections in (
