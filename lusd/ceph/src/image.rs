@@ -10,6 +10,7 @@ use std::{
 };
 
 use lusd_ceph_sys as sys;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::{
@@ -66,6 +67,8 @@ pub(crate) struct Inner {
     raw: sys::rbd_image_t,
     /// Image size in bytes. Cached for the data path and kept current by the header watch.
     size: AtomicU64,
+    /// Held from reading the size until it is published, so that a slow thread cannot replace a newer size.
+    updating_size: Mutex<()>,
     updates: watch::Sender<u64>,
     refresh_queued: AtomicBool,
     /// Number of header changes that librbd has reported.
@@ -210,22 +213,28 @@ impl Inner {
 
     /// Updates the cached size from librbd. May block on the cluster, so it must not run on a librbd thread or in async
     /// code.
-    fn refresh(&self) -> Result<u64> {
+    pub(crate) fn update_size(&self) -> Result<()> {
+        let _updating = self.updating_size.lock();
         let mut size = 0;
-        // SAFETY: the handle and the output pointer are valid.
-        let rc = unsafe { sys::rbd_get_size(self.raw, &mut size) };
-        let result = check("rbd_get_size", &self.name, rc);
+        let mut read = || {
+            // SAFETY: the handle and the output pointer are valid.
+            let rc = unsafe { sys::rbd_get_size(self.raw, &mut size) };
+            check("rbd_get_size", &self.name, rc)
+        };
+        // The first call can join a refresh of librbd's that began before the latest notification.
+        let result = read().and_then(|_| read());
         if result.is_ok() {
             self.size.store(size, Ordering::Relaxed);
         }
         self.updates.send_replace(self.size());
-        result.map(|_| size)
+        result.map(drop)
     }
 
     fn new(raw: sys::rbd_image_t, name: String, id: String, mode: OpenMode, pool: Option<Pool>) -> Inner {
         Inner {
             raw,
             size: AtomicU64::new(0),
+            updating_size: Mutex::new(()),
             updates: watch::Sender::new(0),
             refresh_queued: AtomicBool::new(false),
             header_changes: AtomicU64::new(0),
@@ -255,7 +264,7 @@ extern "C" fn on_update(arg: *mut c_void) {
     if !inner.refresh_queued.swap(true, Ordering::AcqRel) {
         reaper::run(move || {
             inner.refresh_queued.store(false, Ordering::Release);
-            if let Err(error) = inner.refresh() {
+            if let Err(error) = inner.update_size() {
                 tracing::debug!(%error, "cannot read the size of a changed image");
             }
         });
@@ -263,7 +272,8 @@ extern "C" fn on_update(arg: *mut c_void) {
 }
 
 impl Image {
-    /// Opens an image by name. Takes about 15 ms.
+    /// Opens an image by name. Takes about 15 ms. The handle can miss a change that another client makes during the open,
+    /// so use [`open_by_id`](Self::open_by_id) to modify an image that others use.
     ///
     /// # Errors
     /// ENOENT if the image does not exist, ESHUTDOWN if the client is fenced. For a read-write open,
@@ -274,26 +284,40 @@ impl Image {
     }
 
     /// Opens an image by its [id](Self::id), which also finds renamed and trashed images. [`Image::name`] then returns
-    /// the id.
+    /// the id. A writable handle also sees a change that another client makes during the open.
     ///
     /// # Errors
-    /// See [`open`](Self::open).
+    /// See [`open`](Self::open) and [`refresh_if_changed`](Self::refresh_if_changed).
     pub async fn open_by_id(pool: &Pool, id: &str, mode: OpenMode) -> Result<Image> {
-        Self::open_as(pool, id, OpenBy::Id, mode).await?.with_listed_options().await
+        if mode == OpenMode::ReadOnly {
+            return Self::open_as(pool, id, OpenBy::Id, mode).await?.with_listed_options().await;
+        }
+        let version = pool.header_version(id).await;
+        let image = Self::open_as(pool, id, OpenBy::Id, mode).await?;
+        match version {
+            Some(version) => image.refresh_if_changed(version).await?,
+            None => image.refresh().await?,
+        }
+        image.with_listed_options().await
     }
 
     /// Like [`open_by_id`](Self::open_by_id) for writing, but cheaper for many images. `pool_options` is awaited after
     /// the open, and must give the result of a [`Pool::image_options`] that starts no earlier. Opens can share that call.
+    /// `version` is the [version](crate::ImageHeader::version) that the header had before this call.
     ///
     /// # Errors
-    /// See [`open`](Self::open).
+    /// See [`open_by_id`](Self::open_by_id).
     pub async fn open_with_pool_options(
         pool: &Pool,
         id: &str,
+        version: u64,
         pool_options: impl Future<Output = Result<ImageOptions>>,
     ) -> Result<Image> {
         let image = Self::open_as(pool, id, OpenBy::IdToServe, OpenMode::ReadWrite).await?;
         let header = pool.image_header(id, &[]).await?;
+        if header.version != version {
+            image.refresh().await?;
+        }
         image.with_options(&pool_options.await?.with_overrides(&header))
     }
 
@@ -353,7 +377,7 @@ impl Image {
         if writes {
             watch_updates(&inner)?;
         }
-        inner.refresh()?; // after registering the watch, so that no change is missed
+        inner.update_size()?; // after registering the callback, so that no notification is missed
         Ok(Image { inner })
     }
 
@@ -548,7 +572,7 @@ impl Image {
             // call.
             let rc = unsafe { sys::rbd_resize2(inner.raw, size, allow_shrink, callback, arg) };
             check("rbd_resize2", &inner.name, rc)?;
-            inner.refresh().map(drop)
+            inner.update_size()
         })
         .await
     }

@@ -62,6 +62,7 @@ mod quiesce;
 mod raw_operation;
 mod readers;
 mod reaper;
+mod refresh;
 mod snapshot;
 mod usage;
 mod version;

@@ -7,4 +7,5 @@ mod migration;
 mod quiesce;
 mod rados;
 mod rbd;
+mod refresh;
 mod support;

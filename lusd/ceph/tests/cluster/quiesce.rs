@@ -24,7 +24,8 @@ async fn quiesce_that_begins_before_the_lock_is_acquired_and_ends_after_it_does_
     let (id, name) = (created.id().to_owned(), created.name().to_owned());
     created.close().await.unwrap();
 
-    let next = Image::open_with_pool_options(&pool, &id, pool.image_options()).await.unwrap();
+    let version = pool.image_header(&id, &[]).await.unwrap().version;
+    let next = Image::open_with_pool_options(&pool, &id, version, pool.image_options()).await.unwrap();
     let refusals = next.snapshot_refusals().unwrap();
     notify(&pool, &next, NOTIFY_OP_QUIESCE).await;
     assert!(refusals.has_changed().unwrap() && !*refusals.borrow(), "the quiesce is answered");

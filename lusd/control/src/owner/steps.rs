@@ -178,7 +178,7 @@ impl Obstacle {
 impl Step {
     /// Returns whether the step calls librbd, which a damaged image can hang.
     pub fn calls_librbd(&self) -> bool {
-        matches!(self, Self::Open | Self::Acquire | Self::Confirm)
+        matches!(self, Self::Open | Self::Refresh | Self::Acquire | Self::Confirm)
     }
 
     /// Returns whether the step can be cancelled midway if the LU should no longer be served here. Such a step starts

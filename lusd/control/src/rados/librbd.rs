@@ -9,13 +9,12 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use lus_map::{Backend as MapBackend, ClientAddr, Lu, MAP_OBJECT};
 use lus_map_store::Boxed;
 use lusd_block::backend::Backend;
 use lusd_ceph::{
-    BlocklistEntry, Chain, Cluster, ClusterOptions, Errno, Error, Features, Image, ImageOptions,
-    ImageUpdates, Locker, MirrorState, Pool, ReadOp,
+    BlocklistEntry, Chain, Cluster, ClusterOptions, Error, Features, Image, ImageOptions, ImageUpdates,
+    Locker, MirrorState, Pool, ReadOp,
 };
 use lusd_common::health::HealthChecks;
 use lusd_rbd::RbdBackend;
@@ -34,8 +33,6 @@ use crate::owner::steps::{ImageFacts, LockHolder};
 
 /// librbd's name of the exclusive lock on an image's header.
 const RBD_LOCK: &str = "rbd_lock";
-/// How long to wait for librbd to acknowledge a header refresh notification.
-const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A real Ceph cluster.
 pub struct Ceph {
@@ -206,15 +203,15 @@ impl RadosClient for CephClient {
             if let Some(reason) = quarantine_reason(spec, &chain) {
                 return Ok(Err(ImageUnavailable::Quarantined(reason)));
             }
-            let image =
-                match Image::open_with_pool_options(&pool, image_id, self.pool_options.read(&pool)).await {
-                    Ok(image) => image,
-                    Err(error) => {
-                        return option_reason(spec, &error)
-                            .map(|why| Err(ImageUnavailable::UnsafeOption(why)))
-                            .ok_or(error);
-                    }
-                };
+            let (version, pool_options) = (chain.header.version, self.pool_options.read(&pool));
+            let image = match Image::open_with_pool_options(&pool, image_id, version, pool_options).await {
+                Ok(image) => image,
+                Err(error) => {
+                    return option_reason(spec, &error)
+                        .map(|why| Err(ImageUnavailable::UnsafeOption(why)))
+                        .ok_or(error);
+                }
+            };
             let (features, mirror, space) = tokio::join!(
                 image.features(),
                 image.mirror_state(),
@@ -230,13 +227,11 @@ impl RadosClient for CephClient {
                 unconfirmed: mirror == MirrorState::Primary && awaits_confirmation(&pool, image_id).await?,
                 same_image: image.id() == image_id,
             };
-            let client = self.cluster.instance_id();
             Ok(Ok(Opened {
                 image: Box::new(CephImage {
                     image,
                     pool,
                     object_map,
-                    client,
                     chain: Arc::new(chain),
                     space: space?,
                     block_size: lu.block_size.bytes().into(),
@@ -254,20 +249,11 @@ impl RadosClient for CephClient {
     }
 }
 
-/// Returns the RADOS version of an image's header object. It changes with every modification, but not when a watch is
-/// added.
-async fn version(pool: &Pool, image_id: &str) -> Option<u64> {
-    let read = pool.read(&Image::header_object_of(image_id), ReadOp::new().stat()).await;
-    read.ok().map(|reply| reply.version)
-}
-
 struct CephImage {
     image: Image,
     pool: Pool,
     /// Name of the object map's RADOS object, if the feature is enabled.
     object_map: Option<String>,
-    /// Instance id of the RADOS client that opened the image.
-    client: u64,
     /// The image's header and its chain of parents, as read just before the image was opened.
     chain: Arc<Chain>,
     space: Arc<ImageSpace>,
@@ -288,20 +274,7 @@ impl OpenImage for CephImage {
     }
 
     fn refresh(&self) -> Boxed<'_, Result<(), Error>> {
-        Box::pin(async {
-            // Skip the refresh if the header is unchanged. The check takes one OSD round trip and a refresh seven, and
-            // hosts are waiting for the takeover.
-            if Some(self.chain.header.version) == version(&self.pool, self.image.id()).await {
-                return Ok(());
-            }
-            // Send the notification that librbd sends after each change. Our own watch acknowledges it, and librbd
-            // re-reads the header on the next call.
-            let object = self.image.header_object();
-            let reply = self.pool.notify(&object, Bytes::new(), REFRESH_TIMEOUT).await?;
-            let heard = reply.acks.iter().any(|ack| ack.watcher.client == self.client);
-            let unheard = || Error::Os { op: "refresh", object: object.clone(), errno: Errno::EAGAIN };
-            heard.then_some(()).ok_or_else(unheard)
-        })
+        Box::pin(self.image.refresh_if_changed(self.chain.header.version))
     }
 
     fn lock_acquire(&self) -> Boxed<'_, Result<(), Error>> {
@@ -330,7 +303,9 @@ impl OpenImage for CephImage {
     }
 
     fn updates(&self) -> Box<dyn Updates> {
-        Box::new(CephUpdates { updates: self.image.watch_update(), space: self.space.clone() })
+        let updates = self.image.watch_update();
+        let has_unreported = self.image.header_changes() > 0;
+        Box::new(CephUpdates { updates, has_unreported, space: self.space.clone() })
     }
 
     fn backend(&self) -> Box<dyn Backend> {
@@ -444,12 +419,17 @@ impl ImageSnapshots for CephSnapshots {
 
 struct CephUpdates {
     updates: ImageUpdates,
+    /// True if `next` must report a change at once, because one may have happened before the subscription.
+    has_unreported: bool,
     space: Arc<ImageSpace>,
 }
 
 impl Updates for CephUpdates {
     fn next(&mut self) -> Boxed<'_, Option<u64>> {
         Box::pin(async {
+            if std::mem::take(&mut self.has_unreported) {
+                return Some(self.updates.size());
+            }
             tokio::select! {
                 size = self.updates.next() => size,
                 // An update starts an inspection, which then asks for the reopen.
