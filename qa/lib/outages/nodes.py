@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 import json
-import math
 import os
 import signal
 import subprocess
@@ -80,30 +79,24 @@ class Nodes:
         return json.loads(await self.run(f"{command} --format json"))
 
     async def insist(self, command: str) -> None:
-        """Repeats a command until it succeeds. During an outage it may time out or be refused.
-
-        An `rbd` that hangs is ended and repeated too, because that is no fault of LUS. A hang of `lus` must fail the check."""
-        limit_s = COMMAND_S if command.startswith("rbd ") else math.inf
+        """Repeats a command until it succeeds. During an outage it may time out or be refused. If the caller gives up, prints its errors."""
         with tempfile.TemporaryFile("a+", errors="replace") as errors:
             try:
-                while not await self._succeeds(command, limit_s, errors):
+                while not await self._succeeds(command, errors):
                     await asyncio.sleep(3)
             except asyncio.CancelledError:
                 errors.seek(0)
                 qa.say(f"    unfinished: {command}\n{errors.read()[-ERRORS_SHOWN:]}")
                 raise
 
-    async def _succeeds(self, command: str, limit_s: float, errors: IO[str]) -> bool:
+    async def _succeeds(self, command: str, errors: IO[str]) -> bool:
         child = qa.spawn(command.split(), patience=1, env=self.cluster.env, stdout=subprocess.DEVNULL, stderr=errors)
-        deadline = time.monotonic() + limit_s
         try:
-            while (status := child.poll()) is None and time.monotonic() < deadline:
+            while child.poll() is None:
                 await asyncio.sleep(0.2)
         finally:
             qa.end(child)
-        if status is None:
-            qa.say(f"    ended after {limit_s} s: {command}")
-        return bool(status == 0)
+        return bool(child.returncode == 0)
 
     def send(self, number: signal.Signals, *names: str) -> None:
         for name in names:
