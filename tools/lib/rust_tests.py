@@ -48,13 +48,14 @@ def programs_of(messages: Iterable[str]) -> list[Program]:
 class RustTests:
     """The test programs of one run of tools/check."""
 
-    def __init__(self, cargo: str, environment: Mapping[str, str]) -> None:
-        self._cargo, self._environment = cargo, environment
+    def __init__(self, cargo: str, environment: Mapping[str, str], selection: Sequence[str] = build.ALL_FEATURES) -> None:
+        """`selection` has cargo's arguments for the profile and the programs."""
+        self._cargo, self._environment, self._selection = cargo, environment, selection
         self._programs: list[Program] = []
 
     def build(self, context: Context, limit: int) -> Outcome:
-        """Builds the test programs, `lusd` and `lus` in the dev profile."""
-        words = [self._cargo, "test", "--locked", *build.ALL_FEATURES, "--no-run"]
+        """Builds the test programs, and the binaries of their packages."""
+        words = [self._cargo, "test", "--locked", *self._selection, "--no-run"]
         outcome = steps.run_command(context, words, self._environment, limit)
         if outcome.failed:
             return outcome

@@ -10,6 +10,7 @@ import pathlib
 import subprocess
 import tempfile
 import threading
+import tomllib
 import unittest
 import unittest.mock
 
@@ -100,7 +101,7 @@ class Tiers(unittest.TestCase):
 
             with unittest.mock.patch.object(tiers.RustTests, "run", run):
                 for name, step in chosen(*words).items():
-                    if "simulation" in name:
+                    if "simulation" in name and name != tiers.BUILD_SIMULATION:
                         step.run(None)
             return sum(found)
 
@@ -112,6 +113,20 @@ class Tiers(unittest.TestCase):
             "iscsi::tests::exhaustive::one": [0, 0, 1],
         }.items():
             self.assertEqual([runs(test), runs(test, "--ci"), runs(test, "--full")], counts, test)
+
+    def test_the_whole_simulation_runs_the_program_of_its_optimized_build(self):
+        def cargo(words, **_):
+            profile = next((word.removeprefix("--profile=") for word in words if word.startswith("--profile=")), "dev")
+            artifact = {"reason": "compiler-artifact", "profile": {"test": True}, "target": {"name": tiers.SIMULATION}, "manifest_path": "Cargo.toml"}
+            return subprocess.CompletedProcess(words, 0, json.dumps(artifact | {"executable": profile}))
+
+        plan = chosen("--only", "whole simulation nvme")
+        log = pathlib.Path(self.enterContext(tempfile.NamedTemporaryFile()).name)
+        with unittest.mock.patch.object(steps, "run_command", return_value=Outcome(passed=1)) as run, unittest.mock.patch.object(subprocess, "run", cargo):
+            for step in plan.values():
+                step.run(steps.Context("step", log))
+        profiles = tomllib.loads((build.ROOT / "Cargo.toml").read_text())["profile"]
+        self.assertGreater(profiles[run.call_args.args[1][3]].get("opt-level", 0), 0)
 
     def test_each_slow_test_exists_and_only_the_default_tier_skips_it(self):
         def skipped(*words):

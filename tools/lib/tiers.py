@@ -34,7 +34,7 @@ PYTHON = ("/usr/bin/python3", "-B")
 _packages_of = runpy.run_path(str(QA / "lib" / "prerequisites.py"))["of"]
 
 BUILD, BUILD_RELEASE, BUILD_LAST_RELEASE = "build", "build release", "build last release"
-BUILD_TOOLS, BUILD_MICRO = "build test tools", "build microbench"
+BUILD_TOOLS, BUILD_MICRO, BUILD_SIMULATION = "build test tools", "build microbench", "build simulation"
 # The version from which --full upgrades.
 LAST_RELEASE, LAST_RELEASE_COMMIT = "0.9", "dbe0248"
 
@@ -113,6 +113,8 @@ SLOW_TESTS = (
 )
 # The modules with the tests of every step and every rule. They take minutes, so --ci leaves them to --full.
 EXHAUSTIVE = "exhaustive::"
+# The seeds of the whole simulation, which is optimized.
+MANY_SEEDS = {"LUS_SIM_SEEDS": "200", "LUS_SIM_ISCSI_SEEDS": "2000"}
 # The filters that divide the simulations of --full into steps, so that an interruption loses only one part.
 SIMULATION_PARTS = {
     "control plane": ("--skip", "iscsi::", "--skip", "nvme::", "--skip", EXHAUSTIVE),
@@ -196,6 +198,7 @@ class Tiers:
             self._dev["CARGO_BUILD_JOBS"] = str(jobs)
         self._release = {**self._dev, build.PROFILE_VARIABLE: "release"}
         self._tests = RustTests(cargo, self._dev)
+        self._simulation = RustTests(cargo, self._dev, ("--profile=simulation", "--package=lusd", f"--test={SIMULATION}"))
         self._dev_cluster = SharedCluster("cluster", WORK / "cluster", 2, "dev", keep)
         self._release_cluster = SharedCluster("release cluster", WORK / "release", 1, "release", keep)
         self.clusters = (self._dev_cluster, self._release_cluster)
@@ -271,11 +274,7 @@ class Tiers:
         """The steps that --full adds to --ci. `on_change` adds the steps of --weekly and --soak that --changed and --only can select."""
         checks = self._release_checks("full", "changed") if on_change else self._release_checks("full")
         jobs = [self._job(f"suite {name}", name.split()[0], job) for name, job in FULL_JOBS.items()]
-        seeds = {"LUS_SIM_SEEDS": "200", "LUS_SIM_ISCSI_SEEDS": "2000"}
-        simulations = {
-            f"whole simulation {part}": self._rust(lambda program: program.name == SIMULATION, *filters, env=seeds, limit=LIMIT_BACKGROUND)
-            for part, filters in SIMULATION_PARTS.items()
-        }
+        simulations = {f"whole simulation {part}": self._simulate(filters) for part, filters in SIMULATION_PARTS.items()}
         micro = self._command(QA / "bench" / "micro", limit=LIMIT_BACKGROUND, judge=_with_last_line)
         # The instrumented build takes far longer than the run. A target fails if one input takes too long, so the step runs alone.
         fuzz = Step("fuzz", self._command(QA / "fuzz" / "run", "--seconds", "5", limit=LIMIT_BACKGROUND))
@@ -293,7 +292,7 @@ class Tiers:
             *self._builds(),
             Step("microbench", micro, beside=True, needs=(BUILD_MICRO,), background=True),
             # The lints get the spare CPU time first, because a check waits for them.
-            *(dataclasses.replace(step, background=True) for step in _in_order(simulations, after=("deny",), needs=(BUILD,))),
+            *(dataclasses.replace(step, background=True) for step in _in_order(simulations, after=("deny",), needs=(BUILD_SIMULATION,))),
             Step("attach cycles", attach_cycles, needs=(BUILD,), beside=True, cores_min=CORES_BUSY),
             *jobs,
             *(self._suite(f"suite {name}", name) for name in FULL_SUITES),
@@ -344,6 +343,9 @@ class Tiers:
     def _rust(self, wanted: Callable[[Program], bool], *arguments: str, env: Mapping[str, str] | None = None, limit: int = LIMIT_TESTS) -> Run:
         return lambda context: self._tests.run(context, wanted, arguments, env or {}, limit)
 
+    def _simulate(self, filters: Sequence[str]) -> Run:
+        return lambda context: self._simulation.run(context, lambda program: program.name == SIMULATION, filters, MANY_SEEDS, LIMIT_BACKGROUND)
+
     def _build_release(self) -> Step:
         words = ("nice", self._cargo, "build", "--locked", *build.arguments("release"), "--bin=lus-load")
         return Step(BUILD_RELEASE, self._command(*words, limit=LIMIT_BACKGROUND), beside=True, stage=Stage.BUILDS)
@@ -357,6 +359,7 @@ class Tiers:
             self._build_release(),
             Step(BUILD_LAST_RELEASE, last_release, beside=True, after=(BUILD_RELEASE,), stage=Stage.BUILDS),
             Step(BUILD_MICRO, micro, beside=True, after=(BUILD_RELEASE,), stage=Stage.BUILDS),
+            Step(BUILD_SIMULATION, lambda context: self._simulation.build(context, LIMIT_BACKGROUND), beside=True, stage=Stage.BUILDS),
             Step("build cargo-deny", lambda context: deny.install(context, self._cargo, self._dev), beside=True, stage=Stage.BUILDS),
             Step(BUILD_TOOLS, self._command(QA / "lib" / "build-tools", limit=LIMIT_SUITE), beside=True, stage=Stage.BUILDS),
             *(self._build_guest(guest, after=(BUILD_TOOLS, *map(_image_step, images[:index]))) for index, guest in enumerate(images)),
