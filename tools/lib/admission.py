@@ -15,8 +15,6 @@ from steps import Step
 class Rule:
     """How a stage fills the machine. These figures are choices, not measurements."""
 
-    # The fraction of the cores that its steps may use together.
-    load: float
     # Cores of a step that has no measurement.
     assumed: float
     # The fewest cores that a step counts for. Its mean hides bursts, such as the start of a cluster or the boot of a guest.
@@ -24,7 +22,7 @@ class Rule:
 
 
 # Builds have no rule: they assert nothing about time, and may saturate the machine.
-RULES = {Stage.CHECKS: Rule(load=0.75, assumed=0.5, least=0.3), Stage.GUESTS: Rule(load=1.0, assumed=1.0, least=0.8)}
+RULES = {Stage.CHECKS: Rule(assumed=0.5, least=0.3), Stage.GUESTS: Rule(assumed=1.0, least=0.8)}
 # Bounds memory and disk space on a machine with many cores.
 STEPS_MAX = 8
 
@@ -56,7 +54,7 @@ def arrange(steps: Sequence[Step], measured: Mapping[str, Times], cores: int) ->
     def share(step: Step) -> float:
         if step.stage not in RULES:
             return step.share
-        return min(1.0, max(cores_of(step, measured) / (cores * RULES[step.stage].load), 1 / STEPS_MAX))
+        return min(1.0, max(cores_of(step, measured) / cores, 1 / STEPS_MAX))
 
     return [dataclasses.replace(step, share=share(step)) for step in sorted(steps, key=turn)]
 

@@ -160,7 +160,7 @@ class Tiers(unittest.TestCase):
     def test_checks_that_measure_time_run_alone_or_beside_few(self):
         full = chosen("--full")
         for name in ("qa api", "qa partitions", "qa two-daemons"):
-            self.assertGreaterEqual(full[name].share, 0.5, name)
+            self.assertGreaterEqual(full[name].share, 0.75 / 2, name)
         for name in ("hostile peers", "timing", "qa daemon", "qa floating-portals", "qa images", "qa memory", "qa no-retry", "qa one-pool-hangs", "qa restart"):
             self.assertFalse(full[name].beside, name)
         self.assertFalse(full["suite platforms watchdogs"].beside)

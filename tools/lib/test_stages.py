@@ -109,15 +109,15 @@ class Admission(InFolder):
                 self.assertEqual({step.name.startswith("build") for step in running}, {stage == Stage.BUILDS})
                 active = [step for step in running if not step.background]
                 if len(active) > 1 and stage != Stage.BUILDS:
-                    cores, count = (1.5, 5) if stage == Stage.CHECKS else (2, 2)
+                    cores, count = (2, 6) if stage == Stage.CHECKS else (2, 2)
                     self.assertTrue(all(step.beside for step in active))
                     self.assertLessEqual(sum(measured[step.name].cores if step.name in measured else 0.5 for step in active), cores + 1e-3)
                     self.assertLessEqual(len(active), count)
 
     def test_measurements_decide_how_many_steps_start(self):
         for stage, cpu_seconds, cores, count in (
-            (Stage.CHECKS, None, 2, 3),
-            (Stage.CHECKS, 1, 2, 5),
+            (Stage.CHECKS, None, 2, 4),
+            (Stage.CHECKS, 1, 2, 6),
             (Stage.CHECKS, 70, 2, 2),
             (Stage.CHECKS, 400, 2, 1),
             (Stage.CHECKS, 1, 64, admission.STEPS_MAX),
