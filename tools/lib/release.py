@@ -1,8 +1,9 @@
 """Makes a release from a clean commit: the packages, the tar archive, the Helm chart, the manual, the SBOM and SHA256SUMS.
 
-The version is that of Cargo.toml, and must have the first section of CHANGELOG.md. Every step of
-`tools/check --full` must have passed in this checkout, on the same product source and its own files. The command prints the release's
-directory. It does not tag or publish; CONTRIBUTING.md has the whole procedure."""
+The version is that of Cargo.toml, and must have the first section of CHANGELOG.md. `tools/check --core` must have passed on
+this source, and the other steps of `--full` on an ancestor that is at most seven days older, in any work tree of this repository.
+The command lists the steps that rest on the ancestor, and prints the release's directory.
+It does not tag or publish; CONTRIBUTING.md has the whole procedure."""
 
 import argparse
 import hashlib

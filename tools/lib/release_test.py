@@ -1,46 +1,89 @@
-"""Decides whether the recorded run of `tools/check --full` permits the release of a commit."""
+"""Decides whether the recorded runs of tools/check permit the release of a commit.
 
+The core must have passed on the commit's own source. The other steps of --full may have passed on a recent ancestor."""
+
+import functools
 import pathlib
+import subprocess
 from collections.abc import Collection
 
+import core_tier
 import results
+import schedule
+import shared_results
 import sources
 import tiers
 from build import ROOT
+from commands import output_of
+from steps import Step
 from ui import Failure
 
+# Between the dates of the two commits.
+ANCESTOR_DAYS_MAX = 7
 _LISTED_MAX = 20
 
 
-def step_names() -> list[str]:
-    """The steps of --full in this checkout. The record cannot name them, because it may be of one stage only."""
+def _steps(only_core: bool = False) -> list[Step]:
     plan = tiers.Tiers("cargo", None, False)
-    return [step.name for step in plan.with_clusters([*plan.gate(ci=True, staged=True, simulation=False), *plan.full()])]
+    every = [*plan.gate(ci=True, staged=True), *plan.full()]
+    return plan.with_clusters(schedule.with_needs(every, lambda step: step.name in core_tier.STEPS or not only_core))
+
+
+def step_names(only_core: bool = False) -> list[str]:
+    """The steps of --full or --core in this checkout. A record cannot name them, because it may be of one stage only."""
+    return [step.name for step in _steps(only_core)]
 
 
 def require_passed(root: pathlib.Path, allowed_skips: Collection[str]) -> list[str]:
-    """Fails unless every step has passed on the checkout's product source and its own files. Returns a line for each skip and each failed try."""
-    folder = root / tiers.RUNS.relative_to(ROOT)
-    if not (folder / "full.json").exists():
-        raise Failure("the release test has not run in this checkout", "run tools/check --full")
-    run = results.Run.last(folder, "full", results.commit_of(root), sources.Sources.of(root))
-    allowed = {*tiers.ALLOWED_SKIPS, *allowed_skips}
-    problems: list[str] = []
-    remarks: list[str] = []
-    for name in step_names():
-        result = run.results.get(name)
-        if result is None:
-            problems.append(f"{name}: has not run")
-        elif reason := run.outdated(name):
-            problems.append(f"{name}: {reason}")
-        elif result.outcome.failed:
-            problems.append(f"{name}: failed")
-        elif result.outcome.skipped or not result.outcome.passed:
-            (remarks if name in allowed else problems).append(f"{name}: skipped: {result.outcome.reason}")
+    """Fails unless each step's newest result is a pass. Returns a line for each step that rests on an ancestor, each skip and each failed try."""
+    commit, files = results.commit_of(root), sources.Sources.of(root)
+    runs = [run for tree in _work_trees(root) for run in results.Run.all(tree / tiers.RUNS.relative_to(ROOT), commit, files)]
+    if not runs:
+        raise Failure("the release test has not run in this checkout or its other work trees", "run tools/check --full")
+    core, allowed = step_names(only_core=True), {*tiers.ALLOWED_SKIPS, *allowed_skips}
+    objection_to = functools.cache(functools.partial(_objection_to_ancestor, root))
+    problems: dict[str, str] = {}
+    resting: list[str] = []
+    skips: list[str] = []
+    retries: list[str] = []
+    for step in _steps():
+        name, tries = step.name, shared_results.tries_of(step, runs)
+        valid = [each for each in tries if not each.outdated(name, files)]
+        usable = valid if valid or name in core else [each for each in tries if not objection_to(each.commit)]
+        if not tries:
+            problems[name] = "has not run on a cluster that stopped without a crash" if step.cluster else "has not run"
+        elif not usable:
+            problems[name] = f"{tries[-1].outdated(name, files)}, {'and it is part of the core' if name in core else objection_to(tries[-1].commit)}"
+        elif (result := usable[-1]).outcome.failed:
+            problems[name] = f"failed on {result.commit}"
+        elif result.is_pass:
+            resting += [] if valid else [f"{name}: rests on the ancestor {result.commit}"]
+            retries += [each.retry_line(name) for each in tries if each.outcome.failed and each.product == result.product]
+        elif name in allowed:
+            skips.append(f"{name}: skipped: {result.outcome.reason}")
+        else:
+            problems[name] = f"skipped: {result.outcome.reason}"
     if problems:
-        more = [f"and {len(problems) - _LISTED_MAX} more"] if len(problems) > _LISTED_MAX else []
+        lines = [f"{name}: {problem}" for name, problem in problems.items()]
+        more = [f"and {len(lines) - _LISTED_MAX} more"] if len(lines) > _LISTED_MAX else []
+        remedy = "--core --resume" if problems.keys() <= set(core) else "--full --resume, or --only STEP for a few"
         raise Failure(
-            "\n  ".join([f"these steps of the release test have not passed on {run.commit}:", *problems[:_LISTED_MAX], *more]),
-            "run tools/check --full --resume; --allow-skip STEP accepts a skip",
+            "\n  ".join([f"these steps of the release test have not passed for {commit}:", *lines[:_LISTED_MAX], *more]),
+            f"run tools/check {remedy}; --allow-skip STEP accepts a skip",
         )
-    return [*remarks, *run.retries()]
+    return [*resting, *skips, *retries]
+
+
+def _work_trees(root: pathlib.Path) -> set[pathlib.Path]:
+    fields = output_of("git", "-C", root, "worktree", "list", "--porcelain").splitlines()
+    return {root, *(pathlib.Path(field.removeprefix("worktree ")) for field in fields if field.startswith("worktree "))}
+
+
+def _objection_to_ancestor(root: pathlib.Path, commit: str) -> str | None:
+    """Why a result of `commit` does not count for HEAD, as a relative clause. None for a recent ancestor."""
+    if commit.endswith(results.DIRTY):
+        return "which had uncommitted changes"
+    if subprocess.run(["git", "merge-base", "--is-ancestor", "--end-of-options", commit, "HEAD"], cwd=root, capture_output=True, check=False).returncode:
+        return "which is not an ancestor"
+    then, now = (int(output_of("git", "-C", root, "log", "-1", "--no-show-signature", "--format=%ct", each, "--")) for each in (commit, "HEAD"))
+    return f"which is more than {ANCESTOR_DAYS_MAX} days older" if now - then > ANCESTOR_DAYS_MAX * 24 * 3600 else None

@@ -4,6 +4,7 @@ import dataclasses
 import json
 import pathlib
 import subprocess
+import time
 from collections.abc import Sequence
 from typing import Any
 
@@ -26,6 +27,26 @@ class Result:
     # The digests of the product's source and of the step's own files. A pass is valid while both are unchanged.
     product: str = ""
     own_files: str = ""
+    # As in Step.
+    reduced: bool = False
+    # In seconds since the epoch. It orders the results of different runs.
+    ended: float = 0
+
+    @property
+    def is_pass(self) -> bool:
+        """A skipped step has not passed: the machine may be able to run it now."""
+        return self.outcome.passed > 0 and not (self.outcome.failed or self.outcome.skipped)
+
+    def outdated(self, step: str, sources: Sources) -> str | None:
+        """Why the result does not hold for these files, or None if it holds."""
+        if self.product != sources.product:
+            return f"the product's source has changed since it ran on {self.commit}"
+        if self.own_files != sources.own_files(step):
+            return f"its files have changed since it ran on {self.commit}"
+        return None
+
+    def retry_line(self, step: str) -> str:
+        return f"{step}: needed another try after it failed on {self.commit}: {self.outcome.reason or 'a test failed'}"
 
 
 def _result(stored: dict[str, Any]) -> Result:
@@ -74,13 +95,24 @@ class Run:
         path = max(folder.glob(f"{tier or '*'}.json"), key=lambda path: path.stat().st_mtime_ns, default=None)
         if path is None:
             raise Failure(f"this checkout has no run{f' of --{tier}' if tier else ''} to resume", "start one without --resume")
+        run = cls._read(path, commit, sources)
+        run.failures = {name: [each for each in tries if each.product == sources.product] for name, tries in run.failures.items()}
+        return run
+
+    @classmethod
+    def all(cls, folder: pathlib.Path, commit: str, sources: Sources) -> list["Run"]:
+        """The last run of each tier."""
+        return [cls._read(path, commit, sources) for path in sorted(folder.glob("*.json"))]
+
+    @classmethod
+    def _read(cls, path: pathlib.Path, commit: str, sources: Sources) -> "Run":
         try:
             stored = json.loads(path.read_text())
             results = {name: _result(result) for name, result in stored["results"].items()}
-            failures = {name: [each for each in map(_result, tries) if each.product == sources.product] for name, tries in stored["failures"].items()}
+            failures = {name: list(map(_result, tries)) for name, tries in stored["failures"].items()}
             return cls(path, commit, sources, dict(stored["selection"]), results, failures, fresh_seed=stored.get("fresh_seed"))
         except (ValueError, KeyError, TypeError, AttributeError) as error:
-            raise Failure(f"{path} is damaged: {error}", "start a new run without --resume") from None
+            raise Failure(f"{path} is damaged: {error}", "remove it") from None
 
     @property
     def seed(self) -> int:
@@ -94,18 +126,13 @@ class Run:
         partial.replace(self.path)
 
     def has_passed(self, name: str) -> bool:
-        """A skipped step has not passed: the machine may be able to run it now."""
-        result = self.results.get(name)
-        return result is not None and result.outcome.passed > 0 and not (result.outcome.failed or result.outcome.skipped)
+        return name in self.results and self.results[name].is_pass
+
+    def has_valid_pass(self, name: str) -> bool:
+        return self.has_passed(name) and not self.outdated(name)
 
     def outdated(self, name: str) -> str | None:
-        """Why the stored result of a step does not hold for the checkout's files, or None if it holds."""
-        result = self.results[name]
-        if result.product != self.sources.product:
-            return f"the product's source has changed since it ran on {result.commit}"
-        if result.own_files != self.sources.own_files(name):
-            return f"its files have changed since it ran on {result.commit}"
-        return None
+        return self.results[name].outdated(name, self.sources)
 
     def has_failed(self, name: str) -> bool:
         return name in self.results and self.results[name].outcome.failed > 0
@@ -120,23 +147,19 @@ class Run:
         """The stored outcomes that count for this invocation."""
         return {name: result.outcome for name, result in self.results.items() if name not in self.unselected}
 
-    def record(self, name: str, outcome: Outcome, seconds: float, cpu_seconds: float | None = None) -> None:
+    def record(self, name: str, outcome: Outcome, seconds: float, cpu_seconds: float | None = None, reduced: bool = False) -> None:
         if self.sources.refresh() and not self.commit.endswith(DIRTY):
             self.commit += DIRTY
         cpu_seconds = None if cpu_seconds is None else round(cpu_seconds, 1)
-        self.results[name] = Result(outcome, round(seconds, 1), self.commit, cpu_seconds, self.sources.product, self.sources.own_files(name))
+        own_files = self.sources.own_files(name)
+        self.results[name] = Result(outcome, round(seconds, 1), self.commit, cpu_seconds, self.sources.product, own_files, reduced, time.time())
         if outcome.failed:
             self.failures.setdefault(name, []).append(self.results[name])
         self.save()
 
     def retries(self) -> list[str]:
         """One line for each failed try of a step that has passed since."""
-        return [
-            f"{name}: needed another try after it failed on {each.commit}: {each.outcome.reason or 'a test failed'}"
-            for name, tries in self.failures.items()
-            if self.has_passed(name)
-            for each in tries
-        ]
+        return [each.retry_line(name) for name, tries in self.failures.items() if self.has_passed(name) for each in tries]
 
     def table(self) -> list[str]:
         """One line for each result: commit, verdict, time and step."""

@@ -42,7 +42,7 @@ R = TypeVar("R")
 def next_step(steps: Sequence[Scheduled], running: set[int], ended: set[int]) -> int | None:
     """The index of a step that may start now.
 
-    A step that waits for other steps is overtaken. One that waits for room is not, or small steps would starve it.
+    A step that waits for other steps or for room is overtaken, so that no core stays idle.
     A step that runs alone waits for all earlier steps, and holds back all later ones."""
     left = [(index, step) for index, step in enumerate(steps) if index not in ended]
     unfinished, stage = {step.name for _, step in left}, min((step.stage for _, step in left), default=None)
@@ -56,8 +56,8 @@ def next_step(steps: Sequence[Scheduled], running: set[int], ended: set[int]) ->
     for index, step in left:
         if not step.beside:
             return index if index in ready and index == left[0][0] else None
-        if index in ready:
-            return index if used + step.share <= 1 + _ROUNDING else None
+        if index in ready and used + step.share <= 1 + _ROUNDING:
+            return index
     return None
 
 

@@ -16,7 +16,9 @@ SEED_BITS = 30
 PRODUCT = ("Cargo.toml", "Cargo.lock", "rust-toolchain.toml", ".cargo/*", "lusd/*", "lus-map/*", "tools/lus/*", "tools/mgr/lus/*")
 NOT_PRODUCT = ("*/tests/*", "*/tests.rs", "*/examples/*", "*.md")
 # These files choose, order and record the steps. They cannot change whether the product passes one.
-RUNNER = tuple(f"tools/lib/{name}.py" for name in "admission changed check qa_imports results schedule sources step_times steps tiers".split())
+RUNNER = tuple(
+    f"tools/lib/{name}.py" for name in "admission changed check core_tier qa_imports results schedule shared_results sources step_times steps tiers".split()
+)
 # No Rust test reads these files.
 PYTHON_TESTS = ("qa/bench/*", "qa/checks/*", "qa/lib/*", "qa/suites/*", "qa/tasks/*", "qa/tests/*", "qa/workunits/*", "tools/lib/*", ".github/*")
 _TOUCHED = "changed during the run"
@@ -29,6 +31,7 @@ class Sources:
         """`read` returns the path and the digest of each file."""
         self._root, self._read = root, read
         self._files = dict(read())
+        self._own_files: dict[str, str] = {}
         self.product = self._digest(is_product)
         self.seed = int(self.product, 16) % (1 << SEED_BITS)
 
@@ -42,11 +45,15 @@ class Sources:
         touched = {path for path in {*self._files, *now} if now.get(path) != self._files.get(path)}
         self._files |= dict.fromkeys(touched, _TOUCHED)
         self.product = self._digest(is_product)
+        if touched:
+            self._own_files.clear()
         return bool(touched)
 
     def own_files(self, step: str) -> str:
         """The digest of the files besides the product's source that can change the result of a step."""
-        return self._digest(lambda path: not is_product(path) and owns(self._root, step, path))
+        if step not in self._own_files:
+            self._own_files[step] = self._digest(lambda path: not is_product(path) and owns(self._root, step, path))
+        return self._own_files[step]
 
     def _digest(self, is_wanted: Callable[[str], bool]) -> str:
         listing = "".join(f"{path}\0{digest}\0" for path, digest in sorted(self._files.items()) if is_wanted(path))

@@ -1,8 +1,9 @@
-"""The measured times of the release test's steps. `tools/check --save-times` renews the table from the last run."""
+"""The measured times of the release test's steps. `tools/check --save-times` merges those of the recorded runs into the table."""
 
 import dataclasses
 import json
 import pathlib
+from collections.abc import Sequence
 
 from results import Run
 from ui import Failure
@@ -30,12 +31,12 @@ def load(path: pathlib.Path = TABLE) -> dict[str, Times]:
         raise Failure(f"cannot read {path}: {error}", "restore it from git") from None
 
 
-def save(run: Run, names: set[str], path: pathlib.Path = TABLE) -> int:
-    """Renews the rows of the steps that passed in `run`, and returns their number. Rows that are not in `names` are dropped."""
+def save(runs: Sequence[Run], names: set[str], path: pathlib.Path = TABLE) -> int:
+    """Renews the row of each step from its newest pass in `runs`, and returns the number of those rows. Rows that are not in `names` are dropped."""
     new = {
         name: Times(result.seconds, result.cpu_seconds, result.commit)
-        for name, result in run.results.items()
-        if name in names and run.has_passed(name) and result.cpu_seconds is not None
+        for name, result in sorted((item for run in runs for item in run.results.items()), key=lambda item: item[1].ended)
+        if name in names and result.is_pass and not result.reduced and result.cpu_seconds is not None
     }
     rows = [f"\n {json.dumps(name)}: {json.dumps(dataclasses.asdict(times))}" for name, times in sorted((load(path) | new).items()) if name in names]
     path.write_text("{" + ",".join(rows) + "\n}\n")

@@ -62,6 +62,8 @@ class Step:
     share: float = schedule.DEFAULT_SHARE
     # The fewest cores that admission.py counts for the step.
     cores_min: float = 0
+    # True if a larger tier runs more tests under the same name.
+    reduced: bool = False
 
 
 class Context:
@@ -152,7 +154,7 @@ def run_all(steps, logs, record=None, allowed_skips=(), repeat=False):
             times.append((context.elapsed(), context.cpu_seconds or 0, step.name))
             stages[step.stage] = (time.monotonic(), stages.get(step.stage, (0, 0))[1] + (context.cpu_seconds or 0))
             if record and not _over.is_set():
-                record.record(step.name, outcome, context.elapsed(), context.cpu_seconds)
+                record.record(step.name, outcome, context.elapsed(), context.cpu_seconds, step.reduced)
         return step.name, outcome
 
     for stage in sorted({step.stage for step in steps}):

@@ -55,8 +55,7 @@ class Tiers(unittest.TestCase):
     def test_each_tier_contains_the_smaller_one(self):
         self.assertLess(set(chosen("--quick")), set(chosen()))
         self.assertLess(set(chosen()), set(chosen("--ci")))
-        # The whole simulation runs the same seeds, and more.
-        self.assertEqual(set(chosen("--ci")) - set(chosen("--full")), {"tests simulation"})
+        self.assertLess(set(chosen("--ci")), set(chosen("--full")))
         self.assertLess(set(chosen("--full")), set(chosen("--weekly")))
         self.assertEqual(list(chosen("--ci", "--full")), list(chosen("--full")))
 
@@ -106,10 +105,10 @@ class Tiers(unittest.TestCase):
             return sum(found)
 
         for test, counts in {
-            "crashes::node_that_crashes_on_every_lu_gets_none_suspended": [0, 1, 1],
-            "tests::holds_at_every_portal": [1, 1, 1],
-            "iscsi::tests::one": [1, 1, 1],
-            "nvme::barriers::one": [1, 1, 1],
+            "crashes::node_that_crashes_on_every_lu_gets_none_suspended": [0, 1, 2],
+            "tests::holds_at_every_portal": [1, 1, 2],
+            "iscsi::tests::one": [1, 1, 2],
+            "nvme::barriers::one": [1, 1, 2],
             "iscsi::tests::exhaustive::one": [0, 0, 1],
         }.items():
             self.assertEqual([runs(test), runs(test, "--ci"), runs(test, "--full")], counts, test)
@@ -166,7 +165,7 @@ class Tiers(unittest.TestCase):
         self.assertFalse(full["suite platforms watchdogs"].beside)
 
     def test_every_tier_can_be_scheduled(self):
-        for words in ((), ("--quick",), ("--ci",), ("--full",), ("--weekly",), ("--soak",)):
+        for words in ((), ("--quick",), ("--ci",), ("--core",), ("--core", "--ci"), ("--full",), ("--weekly",), ("--soak",)):
             plan = list(chosen(*words).values())
             self.assertCountEqual(schedule.run(plan, lambda index: index, lambda: None), range(len(plan)))
 
@@ -262,10 +261,11 @@ class Schedule(unittest.TestCase):
         self.assertEqual(schedule.next_step(plan, {1}, {0}), 2)
         self.assertEqual(schedule.next_step(plan, {1}, {0, 2}), 3)
 
-    def test_small_steps_do_not_starve_a_large_one(self):
+    def test_a_small_step_uses_the_room_that_a_large_one_cannot(self):
         plan = [Step(str(share), None, beside=True, share=share) for share in (0.5, 0.8, 0.2)]
-        self.assertIsNone(schedule.next_step(plan, {0}, set()))
-        self.assertEqual(schedule.next_step(plan, {1}, {0}), 2)
+        self.assertEqual(schedule.next_step(plan, {0}, set()), 2)
+        self.assertIsNone(schedule.next_step(plan, {0, 2}, set()))
+        self.assertEqual(schedule.next_step(plan, set(), {0}), 1)
 
     def test_a_skip_is_allowed_only_for_the_named_step(self):
         skips = Step("a", lambda _: Outcome(skipped=1))
@@ -300,7 +300,7 @@ class Schedule(unittest.TestCase):
         self.assertTrue(lines[-13].startswith("slowest steps"))
 
 
-class Resume(unittest.TestCase):
+class RecordedRuns(unittest.TestCase):
     """The real plans, with steps that only report an outcome."""
 
     def setUp(self):
@@ -339,6 +339,8 @@ class Resume(unittest.TestCase):
                 status = steps.run_all(left, self.folder / "log", run, repeat=run.path.stem in check.REPEATING)
         return ran, status, printed.getvalue().splitlines()
 
+
+class Resume(RecordedRuns):
     def test_a_failed_step_is_repeated_with_its_build_and_each_result_names_its_commit(self):
         everything, status, _ = self.check("--full", failing=["qa kill"])
         self.assertEqual(status, 1)

@@ -2,9 +2,12 @@
 
 import contextlib
 import io
+import os
 import pathlib
+import re
 import tarfile
 import tempfile
+import time
 import unittest
 import unittest.mock
 
@@ -18,7 +21,7 @@ from commands import output_of
 from steps import Outcome
 from ui import Failure
 
-STEPS = release_test.step_names()
+STEPS, CORE = release_test.step_names(), release_test.step_names(only_core=True)
 SCRIPT = '#!/bin/sh -e\ncd "$(dirname "$0")/.."\n'
 SITE = SCRIPT + 'mkdir -p target/site\necho page >target/site/index.html\necho "$PWD/target/site/index.html"\n'
 PACKAGE = SCRIPT + '[ "$1 $2 $4" = "--portable --output --arch" ]\nmkdir "$3"\ntouch "$3/lus-1.2.0-$5.tar.gz" "$3/lus-host_all.deb"\n'
@@ -57,10 +60,21 @@ class ReleaseTest(unittest.TestCase):
             (self.root / name).chmod(0o755)
         self.git("add", ".")
         self.git("commit", "--allow-empty", "-m", "Change")
-        commit, files = results.commit_of(self.root), sources.Sources.of(self.root)
-        passed = {name: results.Result(Outcome(passed=1), 1, commit, None, files.product, files.own_files(name)) for name in STEPS}
-        self.tested = results.Run(self.root / "target/check/runs/full.json", commit, files, {}, passed)
-        self.tested.save()
+        self.tested = self.passes("full", STEPS)
+
+    def passes(self, tier, names, root=None):
+        root = root or self.root
+        commit, files = results.commit_of(root), sources.Sources.of(root)
+        passed = {name: results.Result(Outcome(passed=1), 1, commit, None, files.product, files.own_files(name), ended=time.time()) for name in names}
+        run = results.Run(root / f"target/check/runs/{tier}.json", commit, files, {}, passed)
+        run.save()
+        return run
+
+    def fix_product(self, *words, days=0):
+        with (self.root / "Cargo.toml").open("a") as file:
+            file.write("\n")
+        with unittest.mock.patch.dict(os.environ, GIT_COMMITTER_DATE=f"{int(time.time()) + days * 86400} +0000"):
+            self.git("commit", "--all", "-m", "Fix", *words)
 
     def set_version(self, version, sections):
         manifest = f'[workspace.package]\nversion = "{version}"\n'
@@ -125,20 +139,73 @@ class ReleaseTest(unittest.TestCase):
         for outcome, reason in ((Outcome(passed=3, failed=1), "failed"), (Outcome(skipped=1), "skipped"), (Outcome(passed=3, skipped=1), "skipped")):
             self.tested.record("suite boot", outcome, 1)
             self.assert_refused(f"suite boot: {reason}")
-        del self.tested.results["suite boot"]
+        del self.tested.results["suite boot"], self.tested.failures["suite boot"]
         self.tested.save()
         self.assert_refused("suite boot: has not run")
         self.tested.path.unlink()
         self.assert_refused("has not run in this checkout")
 
     def test_a_pass_counts_while_the_product_and_its_own_files_are_unchanged(self):
-        for name, reason in (("CHANGELOG.md", "tools: its files have changed"), ("Cargo.toml", "build: the product's source has changed")):
+        for name, reason in (("CHANGELOG.md", "tests: its files have changed"), ("Cargo.toml", "build: the product's source has changed")):
             with (self.root / name).open("a") as file:
                 file.write("\n")
             self.git("commit", "--all", "-m", "Later")
             self.assert_refused(reason)
         self.git("revert", "--no-edit", "HEAD", "HEAD~")
         release.make(self.root, self.output, False)
+
+    def test_a_late_fix_needs_the_core_and_the_other_steps_are_listed(self):
+        self.fix_product(days=6)
+        self.assert_refused("build: the product's source has changed .* part of the core")
+        self.passes("core", CORE)
+        self.passes("ci", ["clippy"])
+        release.make(self.root, self.output, False)
+        resting = re.findall(rf"tests +(.*): rests on the ancestor {self.tested.commit}", self.printed.getvalue())
+        self.assertCountEqual(resting, set(STEPS) - {*CORE, "clippy"})
+
+    def test_full_may_have_run_in_another_work_tree(self):
+        other = pathlib.Path(self.enterContext(tempfile.TemporaryDirectory())) / "other tree"
+        self.git("worktree", "add", "--detach", other)
+        self.tested.path.unlink()
+        self.fix_product()
+        self.passes("core", CORE)
+        self.assert_refused("tools: has not run")
+        self.passes("full", STEPS, other)
+        release.make(self.root, self.output, False)
+
+    def test_only_a_recent_and_clean_ancestor_counts(self):
+        for words, days, reason in ((["--amend"], 0, "is not an ancestor"), ([], 8, "is more than 7 days older"), ([], 0, "had uncommitted changes")):
+            if "uncommitted" in reason:
+                (self.root / "tools/site").write_text(SITE + "\n")
+            self.passes("full", STEPS)
+            self.fix_product(*words, days=days)
+            self.passes("core", CORE)
+            self.assert_refused(f"tools: .*, which {reason}")
+
+    def test_a_failure_on_the_ancestor_needs_a_later_pass(self):
+        self.tested.record("qa cli", Outcome(failed=1), 1)
+        self.tested.record("qa api", Outcome(failed=1), 1)
+        self.tested.record("qa api", Outcome(passed=1), 1)
+        self.fix_product()
+        self.passes("core", CORE)
+        self.assert_refused("qa cli: failed")
+        self.passes("only", ["qa cli"])
+        release.make(self.root, self.output, False)
+        self.assertIn("qa api: needed another try", self.printed.getvalue())
+
+    def test_the_ancestor_does_not_excuse_a_later_failure(self):
+        self.fix_product()
+        self.passes("ci", []).record("clippy", Outcome(failed=1), 1)
+        for _ in range(2):
+            self.passes("core", CORE)
+            self.assert_refused("clippy: failed")
+            self.fix_product()
+
+    def test_a_shorter_step_does_not_stand_for_the_core(self):
+        self.fix_product()
+        self.passes("core", set(CORE) - {"tests"})
+        self.passes("gate", []).record("tests", Outcome(passed=1), 1, reduced=True)
+        self.assert_refused("tests: .* part of the core")
 
     def test_second_tries_and_allowed_skips_are_listed(self):
         self.tested.record("qa cli", Outcome(failed=1, reason="it hung"), 1)

@@ -162,12 +162,12 @@ class Admission(InFolder):
         shutil.copy(step_times.TABLE, table)
         for name in ("fails later", "removed"):
             run.record(name, Outcome(passed=1), 10, 5)
-        step_times.save(run, set(run.results), table)
+        step_times.save([run], set(run.results), table)
         run.record("fails later", Outcome(failed=1), 1, 1)
         run.record("unmeasured", Outcome(passed=1), 1)
         with contextlib.redirect_stdout(io.StringIO()):
             steps.run_all([Step("burns", lambda context: steps.run_command(context, ["sh", "-c", BURN], os.environ, 120))], self.folder, run)
-        self.assertEqual(step_times.save(results.Run.last(self.folder, "full", "", files), run.results.keys() - {"removed"}, table), 1)
+        self.assertEqual(step_times.save([results.Run.last(self.folder, "full", "", files)], run.results.keys() - {"removed"}, table), 1)
         rows = step_times.load(table)
         self.assertGreater(rows.pop("burns").cpu_seconds, 0.35)
         self.assertEqual(rows, {"fails later": Times(10, 5, "c")})

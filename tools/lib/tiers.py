@@ -8,6 +8,7 @@ import re
 import runpy
 import shutil
 import subprocess
+import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
@@ -209,10 +210,10 @@ class Tiers:
             chosen = cluster.around(chosen)
         return list(chosen)
 
-    def gate(self, ci: bool = False, staged: bool = False, simulation: bool = True) -> list[Step]:
+    def gate(self, ci: bool = False, staged: bool = False) -> list[Step]:
         """No step of this tier asserts on wall-clock time, so all of them can overlap. `ci` adds the lints and the slower tests.
 
-        `staged` fits the steps into the stages of the release test, which needs no `simulation` because it runs the same seeds and more."""
+        `staged` fits the steps into the stages of the release test."""
         cluster, cargo = self._dev_cluster, self._cargo
         static = {"mgr module": self._command(*PYTHON, ROOT / "tools" / "mgr" / "test_lus.py")}
         static_in_ci = {
@@ -242,9 +243,10 @@ class Tiers:
             # The tests of the data path mostly wait for their virtual clocks.
             "tests data path": self._rust(lambda program: program.name == DATA_PATH, "--test-threads=6", *skips),
         }
-        simulate = self._rust(lambda program: program.name == SIMULATION, f"--skip={EXHAUSTIVE}", *skips, env=None if ci else FEW_SEEDS)
-        # It uses the CPU time that the tests of the data path leave.
-        simulations = [Step("tests simulation", simulate, beside=True, after=("tests",), needs=(BUILD,))] if simulation else []
+        seeds = None if ci else FEW_SEEDS
+        simulate = self._rust(lambda program: program.name == SIMULATION, f"--skip={EXHAUSTIVE}", *skips, env=seeds, limit=limit)
+        # It uses the CPU time that other steps leave.
+        simulation = Step("tests simulation", simulate, beside=True, after=("tests",), needs=(BUILD,), background=staged)
 
         def cluster_tests(name: str, of_lus: bool) -> Step:
             def is_wanted(program: Program) -> bool:
@@ -265,7 +267,7 @@ class Tiers:
             cluster_tests("cluster tests", of_lus=False),
             *checks("default"),
             *([cluster_tests("cluster tests of lus", of_lus=True), *checks("ci")] if ci else []),
-            *(dataclasses.replace(step, cores_min=CORES_BUSY) for step in (*_in_order(tests, needs=(BUILD,)), *simulations)),
+            *(dataclasses.replace(step, cores_min=CORES_BUSY, reduced=not ci) for step in (*_in_order(tests, needs=(BUILD,)), simulation)),
             *(dataclasses.replace(step, background=staged) for step in _in_order(lints if ci else {}, after=(BUILD,))),
             *([Step(HARNESS, harness, beside=True, needs=(BUILD,))] if ci else []),
         ]
@@ -352,7 +354,7 @@ class Tiers:
 
     def _builds(self) -> list[Step]:
         """The later optimized builds reuse crates of the first. Guest images share a lock and apt's lists, so they take turns."""
-        last_release = self._command("nice", QA / "lib" / "build-released", LAST_RELEASE_COMMIT, limit=LIMIT_CARGO)
+        last_release = self._command("nice", QA / "lib" / "build-released", LAST_RELEASE_COMMIT, limit=LIMIT_BACKGROUND)
         micro = self._command("nice", QA / "bench" / "micro", "--build-only", limit=LIMIT_CARGO)
         images = _images()
         return [
@@ -423,10 +425,12 @@ class Tiers:
         return Step(f"{prefix} {check.path.name}", run, cluster=cluster, beside=check.beside, needs=needs, cores_min=check.cores_min)
 
     def _layout(self, context: Context) -> Outcome:
+        begun = time.thread_time()
         words = [self._cargo, "metadata", "--format-version=1", "--no-deps"]
         done = subprocess.run(words, cwd=ROOT, env=self._dev, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
         problems = layout.problems(ROOT, json.loads(done.stdout)) if done.returncode == 0 else [done.stderr]
         context.log.write_text("".join(f"{problem}\n" for problem in problems))
+        context.add_cpu(time.thread_time() - begun)
         return Outcome(failed=1) if problems else Outcome(passed=1)
 
 
