@@ -1,6 +1,6 @@
 /* One iSCSI session that another program drives through stdin and stdout.
  *
- *     session URL INITIATOR
+ *     session URL INITIATOR [--no-timeout]
  *
  * It logs in and prints a response with status 0, or exits with EXIT_LOST and the reason on stderr. Then it answers each request with one response.
  * Requests may overlap: a response has the tag of its request.
@@ -9,6 +9,7 @@
 #include <poll.h>
 #include <stdio.h>
 #include <stdlib.h>
+#include <string.h>
 #include <unistd.h>
 
 #include "common.h"
@@ -114,12 +115,15 @@ int main(int argc, char **argv)
 	char reason[256];
 	int lun;
 
-	if (argc != 3)
-		die(EXIT_USAGE, "usage: session URL INITIATOR");
+	bool no_timeout = argc == 4 && strcmp(argv[3], "--no-timeout") == 0;
+	if (argc != 3 && !no_timeout)
+		die(EXIT_USAGE, "usage: session URL INITIATOR [--no-timeout]");
 	struct target target = { .url = argv[1], .initiator = argv[2], .timeout_s = TIMEOUT_S };
 	struct iscsi_context *iscsi = session_open(&target, &lun, reason, sizeof(reason));
 	if (iscsi == NULL)
 		die(EXIT_LOST, "%s", reason);
+	if (no_timeout)
+		iscsi_set_timeout(iscsi, 0);
 	respond(&(struct response){ 0 }, NULL);
 	for (await_input(iscsi); read_all(&request, sizeof(request)); await_input(iscsi)) {
 		if (request.cdb_size > sizeof(request.cdb) || request.write_size > DATA_MAX)

@@ -5,6 +5,7 @@ import collections
 import contextlib
 import dataclasses
 import functools
+import math
 import pathlib
 import tempfile
 from collections.abc import AsyncIterator, Callable, Sequence
@@ -48,6 +49,8 @@ class Host:
     # Provides one device for each LUN.
     attach: Callable[[Setup], contextlib.AbstractAsyncContextManager[Sequence[Device]]]
     target_prefix: str = qa.IQN
+    # After this long, the host's own timeouts fail a command even on a disk that only waits.
+    patience_s: float = math.inf
 
 
 @contextlib.asynccontextmanager

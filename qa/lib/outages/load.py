@@ -20,6 +20,7 @@ FILL_S = 8
 # Bounds the rate of the commands that the outage does not stall.
 WINDOW_PAUSE_S = 20
 WRONG_DATA = "WRONG DATA"
+TIMED_OUT = "timeouts, and no retry left"
 
 
 class IoError(Exception):

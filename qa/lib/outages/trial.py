@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 import qa
 from outages import disks, events, hosts
 from outages.hosts import Host, Setup
-from outages.load import WRONG_DATA, Side
+from outages.load import TIMED_OUT, WRONG_DATA, Side
 from outages.nodes import SETTLE_S, Nodes
 from outages.plan import Load, Trial
 
@@ -26,10 +26,12 @@ class Pair:
     setup: Setup
     lus: Side
     librbd: Side
+    outlasts_host: bool
 
     @property
     def fails(self) -> bool:
-        return WRONG_DATA in self.lus.errors or bool(self.lus.errors and not self.librbd.errors)
+        errors = [error for error in self.lus.errors if not (self.outlasts_host and error.endswith(TIMED_OUT))]
+        return WRONG_DATA in errors or bool(errors and not self.librbd.errors)
 
 
 async def _create(nodes: Nodes, name: str, load: Load, host: Host) -> Setup:
@@ -85,7 +87,7 @@ async def run(nodes: Nodes, name: str, trial: Trial, known: Mapping[str, Host]) 
             librbd = Side(setup.load, await stack.enter_async_context(hosts.qemu_rbd(setup)))
             stack.callback(lus.cancel)
             stack.callback(librbd.cancel)
-            pairs.append(Pair(setup, lus, librbd))
+            pairs.append(Pair(setup, lus, librbd, outlasts_host=trial.seconds >= known[setup.load.host].patience_s))
         await _go_through_outage(nodes, trial, pairs)
     for pair in pairs:
         notes = "".join(f"\n{'':26}{count} x {note}" for note, count in pair.setup.notes.most_common(6))
