@@ -37,6 +37,7 @@ EXTRA: dict[str, tuple[Group, ...]] = {
     "daemon": (_named("prometheus"),),
     "differential": (packages.MIRROR,),
     "from-source": (packages.BUILD,),
+    "host-settings": (packages.VM,),
     "host-test-linux": (packages.VM,),
     "import-tgt": (packages.VM, _named("tgt", "tgt-rbd")),
     "interfaces": (packages.VENV,),

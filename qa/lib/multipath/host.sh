@@ -43,7 +43,7 @@ login() {
     udevadm settle -t 200 || true
 }
 
-# The last columns are the session's ping interval, ping timeout and recovery timeout, in seconds.
+# The last columns are the session's ping interval, ping timeout and recovery timeout, in seconds. -1 means no limit.
 # Avoids a process for each value, which costs 0.1 s in the guest.
 paths() {
     local link dev portal lun state interval timeout recovery connection session number=0
@@ -61,7 +61,7 @@ paths() {
         read -r interval <"${connection[0]}/recv_tmo"
         read -r timeout <"${connection[0]}/ping_tmo"
         read -r recovery <"${session[0]}/recovery_tmo"
-        echo "$lun ${portal%%-iscsi-*} $dev ${states[$dev]:-[none] [none] [none] 0} $interval $timeout $recovery"
+        echo "$lun ${portal%%-iscsi-*} $dev ${states[$dev]:-[none] [none] [none] 0} $interval $timeout ${recovery/off/-1}"
     done < <(readlink -f "$@")
 }
 
