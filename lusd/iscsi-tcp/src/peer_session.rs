@@ -165,6 +165,8 @@ impl IscsiPeerSession {
             let mut session = Driver::new(ask);
             match session.run(stream, &held, &router, &to, &is_needed).await {
                 Ok(()) => debug!(%to, "forwarding session closed"),
+                // The search for an owner tries again many times a second. No command has been sent.
+                Err(error) if !session.logged_in => debug!(%to, %error, "cannot open a forwarding session"),
                 Err(error) => {
                     info!(%to, %error, "forwarding session lost");
                     session.wait_for_peer_release(&router, &to, &error).await;
