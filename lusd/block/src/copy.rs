@@ -45,10 +45,6 @@ use crate::work::TaskStamp;
 /// silent initiator. Polling is needed because not all of these events send a wakeup.
 const HELD_RETRY: Duration = Duration::from_millis(20);
 
-/// How long a copy or a forwarded command waits for a new daemon to take over an LU. Longer than a failover, but shorter
-/// than the initiators' command timeouts.
-pub const OWNER_TIMEOUT: Duration = Duration::from_secs(15);
-
 /// Initial and maximum backoff for retrying a step.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(320));
 
@@ -96,6 +92,15 @@ pub struct CopyTarget {
 }
 
 impl CopyTarget {
+    /// Returns true if the copy can reach the LU's next owner, and that needs no administrator.
+    fn expects_owner(&self) -> bool {
+        self.remote.is_some()
+            && !matches!(
+                self.unit.scsi.access(),
+                AccessState::ManualInterventionRequired | AccessState::Unavailable
+            )
+    }
+
     /// Checks that the copy may start `step` on this LU. The owner also passes the step as a block operation.
     fn check(&self, step: &Primitive, op: Option<&BlockOp>) -> Result<(), Failure> {
         match may_start(&self.unit, &self.nexus, self.arrival, op) {
@@ -189,11 +194,10 @@ impl CopyJob<'_> {
     /// Executes one read or write of the copy on whichever daemon serves the LU. While the LU is moving between
     /// daemons, waits for its next owner.
     async fn step(&self, target: &CopyTarget, range: Range, op: Primitive) -> Result<Bytes, Failure> {
-        let (mut lost, mut backoff) = (None, BACKOFF);
+        let mut backoff = BACKOFF;
         let mut first_refusal = None;
         loop {
             self.wait_for_initiator().await?;
-            let begun = clock::now();
             let elsewhere = target.remote.as_ref().filter(|elsewhere| elsewhere.is_remote(&target.unit));
             let outcome = match elsewhere {
                 // The daemon that owns the LU checks its barriers, reservations and QoS limits.
@@ -210,14 +214,13 @@ impl CopyJob<'_> {
             };
             match outcome {
                 StepOutcome::Done(data) => return Ok(data),
-                StepOutcome::Retry => lost = None,
+                StepOutcome::Retry => {}
                 StepOutcome::NoRoom => {
-                    lost = None;
                     self.wait_for_room(&target.unit, *first_refusal.get_or_insert_with(clock::now)).await?;
                 }
                 StepOutcome::NotServed => {
-                    let since = *lost.get_or_insert(begun);
-                    if target.remote.is_none() || clock::since(since) > OWNER_TIMEOUT {
+                    target.check(&op, None)?;
+                    if !target.expects_owner() {
                         return Err(Failure::Check(Fault::CopyTargetNotReachable.into()));
                     }
                 }

@@ -8,9 +8,8 @@
 //!
 //! PERSISTENT RESERVE IN and commands that hit a reservation conflict change nothing, and only need a confirmation that
 //! the in-memory state still matches the stored one. One confirmation covers all requests that were queued when it
-//! began. If the store hangs or fails, these queries wait as long as a write would, because a cluster's watchdog reboots
-//! a node that cannot read its key. A change that is already being written waits for its outcome. Every other request
-//! gets BUSY at its deadline.
+//! began. While the store hangs, all requests wait without a limit, because a cluster drops a disk or reboots a node
+//! that cannot read or renew its reservation.
 //!
 //! A change never waits for in-flight I/O, which might never complete. If it reduces a nexus's access, the in-flight
 //! I/O has its ranges locked instead, so later commands on those blocks wait for it. Later and queued commands are
@@ -20,10 +19,11 @@
 //!
 //! Invariants:
 //! * A request gets exactly one reply, or its session is reset.
-//! * A request is not started if it was aborted or its initiator may have timed it out.
+//! * A request is not started if it was aborted, nor a change if its host [may have given it up](QueuedChange).
 //! * A change takes effect only after it is written, and gets its reply only after every shard enforces it.
 //! * No reply is based on a state that the LU's next owner may have changed.
 
+mod change;
 pub(crate) mod queue;
 
 use std::future::Future;
@@ -32,17 +32,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lus_map::record::Barriers;
-use lusd_common::clock;
 use lusd_scsi::{Decision, Nexus, NexusHandle, Reservations, ReserveRequest};
 use tracing::{info, warn};
 
+pub use self::change::QueuedChange;
 pub use self::queue::{PrRequest, PrRequestQueue, Reply};
 use crate::barrier::may_start;
 use crate::lu::Unit;
 use crate::service::BlockService;
-use crate::stale::Ruling;
 
-/// Interval at which queued reservation requests are checked, and failed if aborted or expired, while an earlier
+/// Interval at which queued reservation requests are checked, and removed if aborted, while an earlier
 /// request is blocking the queue. Also the delay before a failed confirmation is repeated.
 const EXPIRY_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -71,24 +70,33 @@ impl PrRequestQueue {
         written
     }
 
-    /// Runs `work`, which blocks the request queue of `unit`. Meanwhile, replies to queued requests that are aborted or
-    /// expire.
+    /// Runs `work`, which blocks the request queue of `unit`. Meanwhile, replies to queued requests that are aborted.
     pub async fn run_with_expiry<T>(&self, unit: &Unit, work: impl Future<Output = T>) -> T {
         let mut work = pin!(work);
         loop {
             if let Ok(done) = tokio::time::timeout(EXPIRY_INTERVAL, &mut work).await {
                 return done;
             }
-            self.state()
-                .waiting
-                .retain_mut(|(_, ask)| ask.rejection(unit).map(|reply| ask.reply_early(reply)).is_none());
+            let waiting = &mut self.state().waiting;
+            for (number, ask) in std::mem::take(waiting) {
+                if ask.is_aborted(unit) {
+                    ask.reply(Reply::Aborted);
+                } else {
+                    waiting.push_back((number, ask));
+                }
+            }
         }
     }
 }
 
 impl PrRequest {
-    fn is_query(&self) -> bool {
-        self.request.as_ref().is_some_and(is_query)
+    /// Adds the request to the queue of `unit`.
+    pub fn submit(self, unit: &Unit) {
+        let change = self.change.clone();
+        unit.pr_requests.push(self);
+        if let Some(change) = change {
+            change.note_queued(&unit.uses);
+        }
     }
 
     /// Returns whether the command was aborted or its session has ended.
@@ -97,15 +105,19 @@ impl PrRequest {
             || self.arrival.is_some_and(|arrival| may_start(unit, &self.nexus, arrival, None).is_err())
     }
 
-    /// Returns the reply for a request that must not be started because it was aborted or has expired.
-    fn rejection(&self, unit: &Unit) -> Option<Reply> {
-        if self.is_aborted(unit) {
-            Some(Reply::Aborted)
-        } else if clock::now() > self.deadline {
-            Some(Reply::Busy)
-        } else {
-            None
-        }
+    /// Returns whether `decision` would store a change that its host may have given up.
+    fn is_stale(&self, unit: &Unit, decision: &Decision) -> bool {
+        let is_repetition = match decision {
+            Decision::Answer(_) | Decision::Report(_) => return false,
+            Decision::ReserveSpc2 | Decision::ReleaseSpc2 => false,
+            // A repeated REGISTER only increments the generation.
+            Decision::Persist(change) => {
+                let current = unit.scsi.reservations();
+                change.abort.is_empty()
+                    && *current == Reservations { generation: current.generation, ..change.next.clone() }
+            }
+        };
+        self.change.as_ref().is_some_and(|change| !change.may_start(&unit.uses, is_repetition))
     }
 }
 
@@ -184,8 +196,7 @@ pub async fn store_reset(
 ) -> bool {
     let (answer, answered) = tokio::sync::oneshot::channel();
     let timeout = RESET_STALL_BOUNDS * service.stall_bound;
-    let deadline = clock::now() + timeout;
-    unit.pr_requests.push(PrRequest { request: None, nexus, arrival: None, deadline, change: None, answer });
+    PrRequest { request: None, nexus, arrival: None, change: None, answer }.submit(&unit);
     service.lock_in_flight_ranges(&unit).await;
     let announced = async {
         tokio::time::sleep(service.stall_bound / ANNOUNCE_AFTER_DIVISOR).await;
@@ -211,28 +222,30 @@ pub async fn store_reset(
 pub async fn execute(
     unit: &Arc<Unit>,
     service: &BlockService,
-    mut ask: PrRequest,
+    ask: PrRequest,
     store: &mut dyn ReservationStore,
 ) {
     let mut is_changed = false;
     let reply = loop {
-        if let Some(reply) = ask.rejection(unit) {
-            break reply;
-        }
-        let ruling =
-            ask.change.as_ref().map(|change| change.ruling(&unit.uses, clock::now(), service.stall_bound));
-        if ruling.is_some_and(|ruling| ruling != Ruling::Start) {
-            break Reply::Busy;
+        if ask.is_aborted(unit) {
+            break Reply::Aborted;
         }
         let decision = ask.request.as_ref().map(|request| unit.scsi.decide(&ask.nexus, request));
-        let outcome = apply(unit, service, &mut ask, decision, store).await;
+        if decision.as_ref().is_some_and(|decision| ask.is_stale(unit, decision)) {
+            break Reply::Late;
+        }
+        let only_reads = matches!(decision, Some(Decision::Answer(_) | Decision::Report(_)));
+        let outcome = apply(unit, service, &ask, decision, store).await;
         is_changed |= matches!(outcome, ApplyOutcome::Applied | ApplyOutcome::Conflict);
         match outcome {
             ApplyOutcome::Applied => break Reply::Answer(Ok(())),
-            ApplyOutcome::Unchanged(Reply::Busy) if ask.is_query() && !is_changed => {
+            ApplyOutcome::Unchanged(Reply::Busy) if only_reads => {
+                if is_changed {
+                    service.connections.wake_all();
+                }
                 tokio::time::sleep(EXPIRY_INTERVAL).await;
                 // Return to the queue, so that the caller can hand the LU over or release it meanwhile.
-                unit.pr_requests.push(ask);
+                unit.pr_requests.put_back(ask);
                 return;
             }
             ApplyOutcome::Unchanged(reply) => break reply,
@@ -260,23 +273,13 @@ enum ApplyOutcome {
 async fn apply(
     unit: &Arc<Unit>,
     service: &BlockService,
-    ask: &mut PrRequest,
+    ask: &PrRequest,
     decision: Option<Decision>,
     store: &mut dyn ReservationStore,
 ) -> ApplyOutcome {
     let written = match &decision {
         None => store.sync(unit).await,
-        Some(Decision::Answer(_) | Decision::Report(_)) => {
-            let mut confirm = pin!(unit.pr_requests.confirm(store));
-            if let Ok(written) = tokio::time::timeout_at(ask.deadline.into(), &mut confirm).await {
-                written
-            } else {
-                ask.reply_early(Reply::Busy);
-                // The request has been answered with BUSY, but keep waiting for the read of the stored reservations:
-                // starting a new read for each later request would flood the RADOS client.
-                confirm.await
-            }
-        }
+        Some(Decision::Answer(_) | Decision::Report(_)) => unit.pr_requests.confirm(store).await,
         Some(Decision::Persist(change)) => {
             store.write(&change.next, unit.barriers.stored_with(unit.gate.epoch(), &change.abort)).await
         }

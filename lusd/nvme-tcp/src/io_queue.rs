@@ -219,10 +219,9 @@ impl IoQueue {
             kept = kept.min(proto.command_window() as usize / 2);
         }
         for (rank, task) in tasks.into_iter().enumerate() {
-            // The steps of a Copy share its time.
-            let mut seen =
-                before.get(&task.tag).copied().unwrap_or(proto.copy_received(task.tag).or(Some(now)));
-            if seen.take_if(|seen| rank >= kept || now >= *seen + COMMAND_TIMEOUT).is_some()
+            let mut seen = before.get(&task.tag).copied().unwrap_or(Some(now));
+            let has_expired = |seen| now >= seen + COMMAND_TIMEOUT && proto.is_repeated_by_host(task.tag);
+            if seen.take_if(|seen| rank >= kept || has_expired(*seen)).is_some()
                 && proto.task(task.tag).is_some()
             {
                 let function = TmfRequest {

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 /// Maximum data length of one command in bytes (MDTS), and of one H2CData PDU.
 pub const TRANSFER_BYTES_MAX: u32 = 1 << 20;
-/// A command gets a path error after this long. At 30 s Linux would give up the whole controller, and with it the
-/// namespaces whose pools work.
+/// A command that its host repeats gets a path error after this long. At 30 s Linux would give up the whole controller,
+/// and with it the namespaces whose pools work.
 pub const COMMAND_TIMEOUT: Duration = Duration::from_secs(24);
 /// The highest namespace id. A namespace id is a LUN, and flat space addressing has 14 bits.
 pub const NSID_MAX: u32 = 16383;

@@ -36,7 +36,7 @@ refusals! {
     NoOwner, "no_owner", Busy, "The daemon has not set the disk up yet, or a forwarded NVMe command could not be completed";
     Qos, "qos", TaskSetFull, "A QoS limit has delayed the command, and its forwarder is older than 0.6";
     Remapped, "remapped", Busy, "The host may have sent the command before its LUN was mapped or became writable";
-    ReservationQueue, "reservation_queue", Busy, "The reservations could not be read or stored in time";
+    ReservationQueue, "reservation_queue", Busy, "Ceph has refused to store the reservations, or too many reservation commands wait";
     Unscanned, "unscanned", Busy, "The host's scan of a reused LUN is being recorded";
     WindowShare, "window_share", TaskSetFull, "Slow disks have used up their share of the command window";
 }

@@ -206,6 +206,9 @@ impl Tasks {
         }
         self.check_resets(cx);
         self.supervise_waits(cx);
+        if !self.jobs.queued_changes.is_empty() {
+            self.renew_queued_changes(cx);
+        }
         if self.next_report.is_some_and(|due| due <= cx.now) {
             self.supervise_forwarded(cx);
         }

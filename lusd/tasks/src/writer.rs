@@ -20,6 +20,7 @@ use lusd_block::lu::Unit;
 use lusd_block::reserve::{PrRequest, Reply};
 use lusd_block::service::BlockService;
 use lusd_block::shard::inbox::Outcome;
+use lusd_block::stale::limits::wait_max;
 use lusd_block::stale::{Check, UsedBy, User};
 use lusd_common::clock;
 use lusd_sam::Cdb;
@@ -281,13 +282,13 @@ impl Candidate {
     /// Queues a reservation change while the controller is the writer. The LU executes changes in order, so this one
     /// cannot follow a change by a later writer.
     pub(crate) async fn queue(&self, unit: &Unit, request: PrRequest) -> Result<(), Outcome> {
-        let until = request.deadline.into();
+        let until = (clock::now() + wait_max(self.block.stall_bound)).into();
         let mut request = Some(request);
         loop {
             if let Some(controller) = &self.controller {
                 tokio::time::timeout_at(until, self.acquire(controller)).await.map_err(|_| Outcome::Late)?;
-                if let Some(PrRequest { change: Some(change), .. }) = &mut request {
-                    change.proof.time = controller.proven(clock::now());
+                if let Some(PrRequest { change: Some(change), .. }) = &request {
+                    change.set_proven(controller.proven(clock::now()));
                 }
             }
             // The request queue opens just before the gate, which still has the previous epoch then.
@@ -296,7 +297,7 @@ impl Candidate {
             }
             let push = || {
                 if let Some(request) = request.take() {
-                    unit.pr_requests.push(request);
+                    request.submit(unit);
                 }
             };
             match self.role.while_held(push) {

@@ -7,6 +7,7 @@ mod equivalence;
 mod floating;
 mod memory;
 mod preempted;
+mod stalled_record;
 
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -23,9 +24,13 @@ use lusd_block::gate::LuEpoch;
 use lusd_block::lu::Unit;
 use lusd_block::stale::limits::PEER_RELEASE_TIMEOUT;
 use lusd_block::waiters::Urgency;
+use lusd_iscsi::TmfFunction;
 use lusd_iscsi_tcp::connection::Accepted;
+use lusd_iscsi_tcp::service::open_peer_session;
 use lusd_scsi::{AccessState, BlockSize, PortGroup, PortGroups, UnitAttention};
-use lusd_tasks::forward::{Connecting, ForwardingPeer, OWNER_LOOKUP_TIMEOUT, PARTITION_TIMEOUT, PeerRouter};
+use lusd_tasks::forward::{
+    Connecting, ForwardingPeer, OWNER_LOOKUP_TIMEOUT, PARTITION_TIMEOUT, PeerLogin, PeerRouter,
+};
 use lusd_tasks::view::TargetView;
 
 use crate::clock;
@@ -87,6 +92,10 @@ impl PeerRouter for TestRouter {
     }
 
     fn ignores_confirmed_flag(&self, _: &InstanceKey) -> bool {
+        self.network.has_old_owner.load(SeqCst)
+    }
+
+    fn aborts_silently(&self, _: &InstanceKey) -> bool {
         self.network.has_old_owner.load(SeqCst)
     }
 
@@ -745,4 +754,23 @@ fn write_after_a_pause_gets_busy_once_if_the_owner_has_no_write_history() {
         assert!(host.run(&Command::read(0, 8)).good().data != write.data);
         host.run(&write).good();
     });
+}
+
+/// A search for the owner opens such sessions many times a second.
+#[test]
+fn forwarding_session_that_cannot_log_in_is_not_logged() {
+    let cluster = Cluster::start(&limits());
+    let router = cluster.gateways[1].service.tasks.peer_router().unwrap();
+    let (mut log, writer) = io::pipe().unwrap();
+    let subscriber = tracing_subscriber::fmt().with_writer(Arc::new(writer)).finish();
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let attempt = async {
+        let login = PeerLogin::new(HOST.to_owned(), [0x80; 6], format!("{TARGET}-unknown"), None);
+        let session = open_peer_session(router, key(0), login, Box::new(|| true));
+        assert!(!session.send_tmf(TmfFunction::LogicalUnitReset, 0).await);
+    };
+    tracing::subscriber::with_default(subscriber, || {
+        tokio::task::LocalSet::new().block_on(&runtime, attempt)
+    });
+    assert_eq!(io::read_to_string(&mut log).unwrap(), "");
 }

@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use lusd_block::lu::Unit;
 use lusd_block::reserve::{self, Reply};
-use lusd_block::stale::limits::STALL_BOUND;
 use lusd_scsi::{
     CheckCondition, Context, InitiatorPort, Lun, NextStep, Nexus, NexusLu, Refusal, ReservationType,
     ReserveRequest, SenseKey, SessionView, Step, TargetPort, TaskManagementFunctions,
@@ -142,7 +141,7 @@ impl Daemon {
     ) {
         let (nexus, name) = (session.nexus(unit), unit.name.clone());
         let (answer, answered) = oneshot::channel();
-        unit.pr_requests.push(reserve::PrRequest {
+        let request = reserve::PrRequest {
             request: Some(request),
             nexus: nexus.handle(),
             arrival: Some(lusd_block::barrier::Arrival {
@@ -151,9 +150,9 @@ impl Daemon {
                 time: sent_at.into_std(),
             }),
             change: None,
-            deadline: (sent_at + STALL_BOUND).into_std(),
             answer,
-        });
+        };
+        request.submit(unit);
         let (sim, session, thread) = (self.sim.clone(), session.clone(), session.shard.thread.clone());
         self.process.spawn(thread.gate(async move {
             let answer = match answered.await {
@@ -161,7 +160,7 @@ impl Daemon {
                 Ok(Reply::Answer(Err(Refusal::Conflict))) => Answer::Conflict,
                 Ok(Reply::Answer(other)) => return report!(sim, Reservations, "{name}: {other:?}"),
                 Ok(Reply::Report(data)) => Answer::PrState(decode(&data)),
-                Ok(Reply::Busy | Reply::Displaced) => Answer::NotReady,
+                Ok(Reply::Busy | Reply::Late | Reply::Displaced) => Answer::NotReady,
                 Ok(Reply::Aborted) => return,
                 Err(_) => return session.end(),
             };

@@ -17,7 +17,7 @@ use lusd_common::clock;
 use crate::cancel::CancelToken;
 use crate::lu::Unit;
 use crate::shard::inbox::Inbox;
-use crate::stale::limits::copy_ping_age;
+use crate::stale::limits::job_ping_age;
 
 /// Abort state of one EXTENDED COPY, shared by the copy and the code that may abort it.
 pub struct CopyAbort {
@@ -81,7 +81,7 @@ impl CopyAbort {
     /// Returns true if the host has acknowledged a PDU that is younger than `bound`. Has the host pinged in time.
     pub fn is_host_alive(&self, bound: Duration) -> bool {
         let idle = clock::since(self.acknowledged());
-        if idle > copy_ping_age(bound) {
+        if idle > job_ping_age(bound) {
             self.inbox.request_ping();
         }
         idle <= bound

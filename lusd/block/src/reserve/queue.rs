@@ -1,15 +1,15 @@
 //! The queue in which an LU's reservation requests wait.
 
 use std::collections::VecDeque;
-use std::time::Instant;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use lusd_scsi::{NexusHandle, Refusal, ReserveRequest};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, oneshot};
 
+use super::QueuedChange;
 use crate::barrier::Arrival;
-use crate::stale::Change;
 
 /// Maximum number of queued requests per LU. Further requests get BUSY.
 pub(super) const WAITING_MAX: usize = 1024;
@@ -23,10 +23,8 @@ pub struct PrRequest {
     pub nexus: NexusHandle,
     /// The state of the barriers when the command arrived. `None` for a request to store a reset, which nothing aborts.
     pub arrival: Option<Arrival>,
-    /// The request must start before this time, after which its initiator may have timed it out.
-    pub deadline: Instant,
     /// The facts for the rule against stale writes, unless the request changes nothing.
-    pub change: Option<Change>,
+    pub change: Option<Arc<QueuedChange>>,
     /// The reply channel. If it is dropped without a reply, the outcome is unknown.
     pub answer: oneshot::Sender<Reply>,
 }
@@ -38,8 +36,10 @@ pub enum Reply {
     Answer(Result<(), Refusal>),
     /// GOOD, with this data-in.
     Report(Bytes),
-    /// The request was not executed. The initiator should retry.
+    /// The request was not executed, because the queue is full or the store has failed. The initiator should retry.
     Busy,
+    /// The change was not executed, because its host may have given it up.
+    Late,
     /// The request was not executed, because this daemon does not serve the LU.
     Displaced,
     /// The request was not executed, because the command was aborted.
@@ -83,7 +83,16 @@ impl PrRequestQueue {
     }
 
     /// Queues a request, or rejects it immediately if the queue is closed or full.
-    pub fn push(&self, ask: PrRequest) {
+    pub(super) fn push(&self, ask: PrRequest) {
+        self.insert(ask, VecDeque::push_back);
+    }
+
+    /// Returns a request to the head of the queue, so that no newer one overtakes it.
+    pub(super) fn put_back(&self, ask: PrRequest) {
+        self.insert(ask, VecDeque::push_front);
+    }
+
+    fn insert(&self, ask: PrRequest, add: impl FnOnce(&mut VecDeque<(u64, PrRequest)>, (u64, PrRequest))) {
         let mut state = self.state();
         let refusal = match () {
             () if !state.open => Reply::Displaced,
@@ -91,7 +100,7 @@ impl PrRequestQueue {
             () => {
                 let number = state.next_seq;
                 state.next_seq += 1;
-                state.waiting.push_back((number, ask));
+                add(&mut state.waiting, (number, ask));
                 return self.queued.notify_one();
             }
         };
@@ -131,11 +140,5 @@ impl PrRequest {
     pub(super) fn reply(self, reply: Reply) {
         // The send fails if the connection is gone.
         let _ = self.answer.send(reply);
-    }
-
-    /// Sends a reply while the reservation request is still being processed. The request then counts as aborted, and
-    /// further replies to it are discarded.
-    pub(super) fn reply_early(&mut self, reply: Reply) {
-        let _ = std::mem::replace(&mut self.answer, oneshot::channel().0).send(reply);
     }
 }

@@ -66,9 +66,14 @@ impl Fixture {
             aborts: nexus.aborts(),
             time,
         });
-        let deadline = time + Duration::from_secs(60);
         let request = request.into();
-        (PrRequest { request, nexus, arrival, deadline, change: None, answer }, answered)
+        (PrRequest { request, nexus, arrival, change: None, answer }, answered)
+    }
+
+    fn submit(&self, request: ReserveRequest) -> oneshot::Receiver<Reply> {
+        let (pr_request, answered) = self.new_request(0, request);
+        pr_request.submit(&self.unit);
+        answered
     }
 
     async fn run(
@@ -186,9 +191,7 @@ async fn daemon_that_lost_the_lu_does_not_answer_a_repeated_reserve() {
     let fixture = Fixture::new();
     assert_eq!(fixture.run(0, register(1), &mut Volatile).await, GOOD);
     assert_eq!(fixture.run(0, reserve(1), &mut Volatile).await, GOOD);
-    for (written, reply) in
-        [(StoreOutcome::Done, GOOD), (StoreOutcome::NotDone, Some(Reply::Busy)), (StoreOutcome::Lost, None)]
-    {
+    for (written, reply) in [(StoreOutcome::Done, GOOD), (StoreOutcome::Lost, None)] {
         assert_eq!(fixture.run(0, reserve(1), &mut ScriptedStore(vec![written])).await, reply);
     }
 }
@@ -198,11 +201,7 @@ async fn daemon_that_lost_the_lu_does_not_answer_a_repeated_reserve() {
 #[tokio::test]
 async fn one_ownership_check_covers_all_requests_already_queued() {
     let fixture = Fixture::new();
-    let enqueue = || {
-        let (pr_request, answered) = fixture.new_request(0, ReserveRequest::Refused);
-        fixture.unit.pr_requests.push(pr_request);
-        answered
-    };
+    let enqueue = || fixture.submit(ReserveRequest::Refused);
     let mut answers = vec![enqueue(), enqueue(), enqueue(), enqueue()];
     let mut store = ScriptedStore(vec![StoreOutcome::NotDone, StoreOutcome::Done, StoreOutcome::Lost]);
     for turn in 0..6 {
@@ -248,37 +247,32 @@ impl ReservationStore for SlowStore {
     }
 }
 
-/// While the reservation store is slow, overdue requests get BUSY, because a host without a response aborts and may
-/// stall its session. A change that is already being saved must not get BUSY, because it may take effect.
 #[tokio::test(start_paused = true)]
-async fn overdue_reservation_requests_get_busy_unless_their_change_is_being_saved() {
-    for (first, expected) in [(ReserveRequest::Refused, (Some(Reply::Busy), 1)), (register(1), (GOOD, 60))] {
-        let (fixture, begun, mut store) = (Fixture::new(), tokio::time::Instant::now(), SlowStore(0));
+async fn reservation_requests_wait_for_a_slow_store_and_aborted_ones_leave_the_queue() {
+    for first in [ReserveRequest::Release, register(1)] {
+        let (fixture, mut store) = (Fixture::new(), SlowStore(0));
         let Fixture { unit, service, .. } = &fixture;
-        let enqueue = |request, timeout_s| {
-            let (pr_request, answered) = fixture.new_request(0, request);
-            unit.pr_requests.push(PrRequest {
-                deadline: begun.into_std() + Duration::from_secs(timeout_s),
-                ..pr_request
-            });
-            async move { (answered.await.ok(), begun.elapsed().as_secs()) }
-        };
-        let (first, long_timeout, short_timeout) =
-            (enqueue(first, 1), enqueue(ReserveRequest::Refused, 100), enqueue(register(2), 2));
-        let serve = async {
-            for _ in 0..2 {
-                unit.pr_requests
-                    .run_with_expiry(unit, execute(unit, service, unit.pr_requests.next().await, &mut store))
-                    .await;
-            }
-        };
-        let all = async { tokio::join!(first, long_timeout, short_timeout, serve) };
-        let (first, long_timeout, short_timeout, ()) =
-            tokio::time::timeout(Duration::from_secs(90), all).await.unwrap();
-        assert_eq!(first, expected);
-        assert_eq!(short_timeout, (Some(Reply::Busy), 2));
-        assert_eq!(long_timeout, (Some(Reply::Answer(Err(Refusal::Conflict))), 60));
+        let [mut first, aborted, mut last] = [first, register(2), register(3)].map(|it| fixture.submit(it));
+        drop(aborted);
+        for _ in 0..2 {
+            let work = execute(unit, service, unit.pr_requests.next().await, &mut store);
+            unit.pr_requests.run_with_expiry(unit, work).await;
+        }
+        assert_eq!([first.try_recv().ok(), last.try_recv().ok()], [GOOD; 2]);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn repeated_reserve_keeps_its_place_if_the_record_cannot_be_read() {
+    let fixture = Fixture::new();
+    assert_eq!(fixture.run(0, ReserveRequest::Reserve, &mut Volatile).await, GOOD);
+    let answers = [ReserveRequest::Reserve, ReserveRequest::Release].map(|it| fixture.submit(it));
+    let mut store = ScriptedStore(vec![StoreOutcome::NotDone, StoreOutcome::Done, StoreOutcome::Done]);
+    while !fixture.unit.pr_requests.state().waiting.is_empty() {
+        execute(&fixture.unit, &fixture.service, fixture.unit.pr_requests.next().await, &mut store).await;
+    }
+    assert_eq!(answers.map(|mut answered| answered.try_recv().ok()), [GOOD; 2]);
+    assert_eq!(fixture.nexuses[1].access(), Access::Free);
 }
 
 /// Saving a reservation change may be slow, so the gate stays open for I/O meanwhile. The change also does not wait for
@@ -317,23 +311,25 @@ async fn io_continues_while_a_reservation_change_is_saved() {
 }
 
 #[tokio::test]
-async fn reservation_request_is_not_executed_if_the_lu_was_reset_or_it_expired_or_its_session_ended() {
+async fn reservation_request_is_not_executed_if_the_lu_was_reset_or_it_is_stale_or_its_session_ended() {
     let fixture = Fixture::new();
     let (pr_request, answered) = fixture.new_request(0, register(1));
     fixture.unit.reset(lusd_scsi::UnitAttention::DeviceReset);
     execute(&fixture.unit, &fixture.service, pr_request, &mut Volatile).await;
     assert_eq!(answered.await, Ok(Reply::Aborted), "the LU was reset meanwhile");
-    let (pr_request, answered) = fixture.new_request(0, register(1));
-    let late = PrRequest { deadline: Instant::now() - Duration::from_millis(1), ..pr_request };
-    execute(&fixture.unit, &fixture.service, late, &mut Volatile).await;
-    assert_eq!(answered.await, Ok(Reply::Busy), "its initiator may have given it up");
-    let (pr_request, answered) = fixture.new_request(0, register(1));
-    let (uses, proven) = (&fixture.unit.uses, Instant::now());
-    uses.user("host", 2).record(proven);
-    let change =
-        Some(Change { user: uses.user("host", 1), proof: Proof::confirmed(proven), answered: proven });
-    execute(&fixture.unit, &fixture.service, PrRequest { change, ..pr_request }, &mut Volatile).await;
-    assert_eq!(answered.await, Ok(Reply::Busy), "its host has used another session since it was queued");
+    let (uses, now, bound) = (&fixture.unit.uses, Instant::now(), fixture.service.stall_bound);
+    uses.user("host", 2).record(now);
+    for (proof, link, reason) in [
+        (Proof::acknowledged(now), now.checked_sub(2 * bound), "its forwarder may have given it up"),
+        (Proof::confirmed(now), None, "its host has used another session before it was queued"),
+    ] {
+        let (pr_request, answered) = fixture.new_request(0, register(1));
+        let change = Change { user: uses.user("host", 1), proof, answered: now };
+        PrRequest { change: Some(QueuedChange::new(change, link, bound)), ..pr_request }
+            .submit(&fixture.unit);
+        execute(&fixture.unit, &fixture.service, fixture.unit.pr_requests.next().await, &mut Volatile).await;
+        assert_eq!(answered.await, Ok(Reply::Late), "{reason}");
+    }
     let (pr_request, answered) = fixture.new_request(1, register(1));
     let Fixture { unit, service, nexuses } = fixture;
     drop(nexuses);

@@ -38,8 +38,8 @@ pub const fn usable_age(stall_bound: Duration) -> Duration {
     Duration::from_millis(ms(stall_bound) / 4 * 3)
 }
 
-/// The age of its proof at which an EXTENDED COPY has its host pinged.
-pub const fn copy_ping_age(stall_bound: Duration) -> Duration {
+/// The age of its proof at which an EXTENDED COPY or a queued reservation change has its host pinged.
+pub const fn job_ping_age(stall_bound: Duration) -> Duration {
     Duration::from_millis(ms(stall_bound) / 2)
 }
 
@@ -65,6 +65,6 @@ const _: () = {
     assert!(ms(PING_INTERVAL) + ms(IDLE_PING_DELAY) < ms(usable_age(STALL_BOUND)));
     assert!(ms(usable_age(STALL_BOUND)) + ms(PEER_HEARTBEAT_INTERVAL) < ms(STALL_BOUND));
     // A running copy, and the commands behind one that lacks memory, do not become late.
-    assert!(ms(copy_ping_age(STALL_BOUND)) < ms(usable_age(STALL_BOUND)));
+    assert!(ms(job_ping_age(STALL_BOUND)) < ms(usable_age(STALL_BOUND)));
     assert!(ms(input_pause_max(STALL_BOUND)) < ms(usable_age(STALL_BOUND)));
 };

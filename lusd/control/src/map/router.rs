@@ -12,6 +12,8 @@ use crate::links::PeerLinks;
 
 /// The writer level of the first release whose daemons check a confirmed write against the write history.
 const WRITE_HISTORY_WRITER: u32 = 8;
+/// The writer level of 0.7, whose daemons respond to every forwarded command that a barrier has ended.
+const BARRIER_WRITER: u32 = 12;
 
 /// Routes a command for an LU that this daemon does not own to the owner that the LUS map names.
 pub struct MapRouter {
@@ -49,6 +51,11 @@ impl PeerRouter for MapRouter {
     fn ignores_confirmed_flag(&self, daemon: &InstanceKey) -> bool {
         let map = self.maps.borrow();
         map.instance(&daemon.id, daemon.up_from).is_none_or(|daemon| daemon.writer < WRITE_HISTORY_WRITER)
+    }
+
+    fn aborts_silently(&self, daemon: &InstanceKey) -> bool {
+        let map = self.maps.borrow();
+        map.instance(&daemon.id, daemon.up_from).is_some_and(|daemon| daemon.writer < BARRIER_WRITER)
     }
 
     fn connect(&self, to: &InstanceKey) -> Connecting {

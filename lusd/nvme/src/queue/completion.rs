@@ -3,11 +3,12 @@
 use std::time::Instant;
 
 use bytes::BytesMut;
-use lusd_sam::{Referenced, TaskInfo, TmfFunction, TmfRequest};
+use lusd_sam::{Referenced, TaskInfo, TaskTag, TmfFunction, TmfRequest};
 
 use super::Queue;
 use super::table::{Slot, Stage};
 use crate::output::Payload;
+use crate::reservation::{ACQUIRE, REGISTER, RELEASE, REPORT};
 use crate::{Abort, Event, Status};
 
 impl Queue {
@@ -73,6 +74,15 @@ impl Queue {
             referenced_command_sn: command_sn,
             command_sn: command_sn.next(),
             immediate: true,
+        })
+    }
+
+    /// Returns true if a host repeats the task's command after a path error. Linux passes the error of a Copy or a
+    /// reservation command on to the program.
+    #[must_use]
+    pub fn is_repeated_by_host(&self, tag: TaskTag) -> bool {
+        self.commands.task(tag).is_some_and(|entry| {
+            entry.copy.is_none() && !matches!(entry.sqe.opcode(), ACQUIRE | REGISTER | RELEASE | REPORT)
         })
     }
 

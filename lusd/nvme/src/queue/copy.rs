@@ -7,15 +7,12 @@
 //! The queue keeps the buffer of a read, with its charge, until the write has a buffer of its own. The write's data counts
 //! as unsolicited, so it gets memory that no read may take.
 
-use std::time::Instant;
-
 use bytes::Bytes;
-use lusd_sam::TaskTag;
 
 use super::table::{Entry, Slot, Stage, Transfer};
 use super::{Namespaces, Queue};
 use crate::copy::{BOUNDARY_BYTES, Chunk, CopyCommand, Route, Step};
-use crate::{COMMAND_TIMEOUT, Status, translate};
+use crate::{Status, translate};
 
 /// The most bytes of a chunk: one object of the default size.
 const CHUNK_BYTES_MAX: usize = 4 << 20;
@@ -64,12 +61,6 @@ impl Queue {
         }
     }
 
-    /// Returns when a Copy arrived, if the task is one of its steps.
-    #[must_use]
-    pub fn copy_received(&self, tag: TaskTag) -> Option<Instant> {
-        self.commands.task(tag).filter(|entry| entry.copy.is_some()).map(|entry| entry.received)
-    }
-
     /// Continues a copy whose step has succeeded.
     #[cold]
     pub(super) fn continue_copy(&mut self, slot: Slot, data: Bytes) {
@@ -113,9 +104,6 @@ impl Queue {
         let chunks =
             Vec::from_iter(self.commands.iter().filter_map(|(_, entry)| entry.copy.as_ref()?.chunk()));
         let entry = &mut self.commands[slot];
-        if self.now >= entry.received + COMMAND_TIMEOUT {
-            return Err(Status::PATH_ERROR);
-        }
         let list = std::mem::take(&mut entry.buf);
         let copy = entry.copy_mut();
         copy.recheck(&mut *namespaces);

@@ -242,21 +242,19 @@ fn copy_whose_ranges_arrive_after_the_reuse_of_its_source_fails_despite_a_newer_
 }
 
 #[test]
-fn each_step_is_dated_with_the_arrival_of_the_copy_until_that_times_out() {
+fn each_step_is_dated_with_the_arrival_of_the_copy_however_long_ago() {
     let mut host = io_queue(0);
     send(&mut host, 1, 0, &[(2, 0, 8)]);
     let read = run_until(&mut host, is_read);
-    let received = host.queue.copy_received(read.tag);
     host.advance_ms(1000);
+    assert!(host.poll().is_none());
+    let received = host.queue.held_since(read.tag);
+    host.advance_ms(600_000);
     execute(&mut host, &read);
     let write = next_task(&mut host);
     assert!(received.is_some() && host.queue.held_since(write.tag) == received);
     execute(&mut host, &write);
-    send(&mut host, 2, 0, &[(2, 0, 8)]);
-    let read = run_until(&mut host, is_read);
-    execute(&mut host, &read);
-    host.advance_ms(24_000);
-    assert_eq!(replies(&mut host), [Completed(1, Status::SUCCESS), Completed(2, Status::PATH_ERROR)]);
+    assert_eq!(replies(&mut host), [Completed(1, Status::SUCCESS)]);
 }
 
 /// Executes the probes that are due, and returns the reads, which stay in flight.

@@ -32,8 +32,7 @@ use super::wire::take_report;
 
 /// WRITE SAME length that every LU accepts, however slow its backend is.
 const SAME_BYTES_MIN: u64 = 64 << 10;
-/// Timeout for one read or write that an EXTENDED COPY forwards to the LU's owner. Needed because an owner that runs an
-/// older LUS version never responds to a command that a reset has aborted.
+/// Timeout for one read or write at an owner before 0.7, which may never respond to a command that a reset has aborted.
 const STEP_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Gives one EXTENDED COPY access to one LU that another daemon serves.
@@ -100,6 +99,7 @@ impl RemoteLu {
         let mut in_flight = pin!(self.forwarder.clone().forward(forwarded));
         let outcome = match tokio::time::timeout(STEP_TIMEOUT, &mut in_flight).await {
             Ok(outcome) => outcome,
+            Err(_) if !self.forwarder.owner_aborts_silently(&unit.id) => in_flight.await,
             Err(_) => {
                 step.cancel.cancel();
                 match in_flight.await {
@@ -115,10 +115,11 @@ impl RemoteLu {
             ForwardOutcome::ExecuteLocally
             | ForwardOutcome::NoOwner
             | ForwardOutcome::Expired
-            | ForwardOutcome::NotReady(_)
             | ForwardOutcome::Overtaken => {
                 return Ok(ControlFlow::Break(StepOutcome::NotServed));
             }
+            // The owner is cut off from this daemon, or needs an administrator.
+            ForwardOutcome::NotReady(_) => return Err(Failure::Check(Fault::CopyTargetNotReachable.into())),
             ForwardOutcome::Cancelled => return Err(Failure::Aborted),
             ForwardOutcome::Lost => return Err(Failure::Revoked),
         };

@@ -46,7 +46,7 @@ const RETRY_DELAY_MAX: Duration = Duration::from_millis(200);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// If no owner is found within this time, path checks report that the LU is in transition. Other commands go on waiting.
 /// A host that fails a path check stops using the path, and for longer than a failover takes.
-pub const OWNER_LOOKUP_TIMEOUT: Duration = lusd_block::copy::OWNER_TIMEOUT;
+pub const OWNER_LOOKUP_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long a failed search for an LU's owner is remembered. Longer than the interval at which hosts check a path,
 /// which is at most 20 s.
 const LOOKUP_RESULT_TTL: Duration = Duration::from_secs(30);
@@ -193,6 +193,15 @@ impl Forwarder {
     /// Returns true if the LU's owner is not known.
     pub fn is_owner_unknown(&self, unit: &LuId) -> bool {
         self.owners.borrow().get(unit).is_none_or(|cache| cache.owner.borrow().is_none())
+    }
+
+    /// Returns true if the LU's last known owner may never respond to a command that a reset has aborted.
+    pub(super) fn owner_aborts_silently(&self, unit: &LuId) -> bool {
+        self.owner_cache(unit)
+            .last_found
+            .borrow()
+            .as_ref()
+            .is_some_and(|owner| self.router.aborts_silently(owner))
     }
 
     /// Returns the state that this path must report, because waiting for the LU's owner has been pointless for some time.

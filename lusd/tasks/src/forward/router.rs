@@ -23,6 +23,10 @@ pub trait PeerRouter: Send + Sync {
     fn ignores_confirmed_flag(&self, _daemon: &InstanceKey) -> bool {
         false
     }
+    /// Returns true if `daemon` is so old that it may never respond to a forwarded command that a reset has aborted.
+    fn aborts_silently(&self, _daemon: &InstanceKey) -> bool {
+        false
+    }
     /// Opens a connection to the peer `to`.
     fn connect(&self, to: &InstanceKey) -> Connecting;
     /// Returns the time that the peer `of` last reported on its own clock, or `None` if it has not reported one yet.

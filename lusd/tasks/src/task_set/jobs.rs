@@ -2,7 +2,7 @@
 
 use std::cell::Cell;
 use std::rc::Rc;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use lusd_block::barrier::{Arrival, Denial, may_start};
 use lusd_block::cancel::CancelToken;
@@ -10,10 +10,9 @@ use lusd_block::copy::abort::CopyAbort;
 use lusd_block::copy::{CHUNK_BYTES_MAX, CHUNK_BYTES_MIN, CopyTarget, RemoteAccess};
 use lusd_block::lu::Unit;
 use lusd_block::memory::{Charge, Share};
-use lusd_block::reserve::{PrRequest, Reply, is_query};
+use lusd_block::reserve::{PrRequest, QueuedChange, Reply};
 use lusd_block::shard::CopyRequest;
 use lusd_block::shard::inbox::{Inbox, Outcome};
-use lusd_block::stale::Change;
 use lusd_sam::{TaskTag, Transport};
 use lusd_scsi::{ExtendedCopy, Fault, Lun, ReserveRequest, Target};
 use tokio::sync::oneshot;
@@ -37,6 +36,8 @@ pub(super) struct Jobs {
     running: Vec<(TaskTag, StopJob, Destinations)>,
     /// The steps of stopped copies that another daemon may still be executing.
     pub(super) cancelled_steps: Vec<Rc<CancelToken>>,
+    /// The reservation changes that may wait in their LUs' queues. Those that have ended are removed lazily.
+    pub(super) queued_changes: Vec<Weak<QueuedChange>>,
 }
 
 impl Jobs {
@@ -87,18 +88,17 @@ impl Jobs {
         task: &Task,
         slot: &Slot,
         request: Option<ReserveRequest>,
-        change: Option<Change>,
+        change: Option<Arc<QueuedChange>>,
         candidate: Option<Candidate>,
         cx: &TaskContext<'_, impl Transport>,
     ) {
         let (answer, answered) = oneshot::channel();
-        let may_wait =
-            if request.as_ref().is_some_and(is_query) { cx.wait_max(&task.stamp) } else { cx.stall_bound() };
-        let (nexus, arrival, deadline) =
-            (slot.nexus.handle(), Some(task.stamp.arrival), task.stamp.timeout_start + may_wait);
+        // A forwarder before 0.6 relies on the stall bound, so its changes are not renewed.
+        self.queued_changes.extend(change.as_ref().filter(|_| task.stamp.may_wait).map(Arc::downgrade));
+        let (nexus, arrival) = (slot.nexus.handle(), Some(task.stamp.arrival));
         let (is_barrier, unit) =
             (request.as_ref().is_some_and(ReserveRequest::aborts_tasks), task.unit.clone());
-        let request = PrRequest { request, nexus, arrival, deadline, change, answer };
+        let request = PrRequest { request, nexus, arrival, change, answer };
         let outcome = async move {
             // If the reply channel is dropped, the result is unknown and the session must be reset.
             let Ok(reply) = answered.await else { return Outcome::Revoked };
@@ -113,7 +113,7 @@ impl Jobs {
         // Aborting the waiter cancels the reservation request if it has not started. A request that is already being
         // written to RADOS still completes, ahead of any later request.
         let Some(candidate) = candidate else {
-            task.unit.pr_requests.push(request);
+            request.submit(&task.unit);
             return self.spawn(task.tag, cx.inbox, outcome);
         };
         let unit = task.unit.clone();

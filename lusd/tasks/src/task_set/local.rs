@@ -3,7 +3,7 @@
 use std::mem::{replace, take};
 
 use bytes::Bytes;
-use lusd_block::reserve::is_query;
+use lusd_block::reserve::{QueuedChange, is_query};
 use lusd_block::shard::inbox::Outcome;
 use lusd_block::shard::operations::Started;
 use lusd_block::stale::{ALL_BLOCKS, Check, blocks_of};
@@ -110,26 +110,24 @@ impl Tasks {
     /// Starts a reservation command or, without a `request`, persists the settings changed by MODE SELECT.
     fn start_reservation(
         &mut self,
-        task: &mut Task,
+        task: &Task,
         request: Option<ReserveRequest>,
         cx: &mut TaskContext<'_, impl Transport>,
     ) -> Result<State, Halt> {
         let slot = self.luns.get_mapped(task.lun, &task.unit).ok_or_else(|| self.end_without_slot(task))?;
         let changes = !request.as_ref().is_some_and(is_query);
-        if task.stamp.may_wait {
-            // The time in the LU's queue of requests has its own limit.
-            task.stamp.timeout_start = cx.now;
-        }
         if changes {
-            if self.nexus.releases_on_silence() {
-                // The queue cannot watch the link, so the request must start before the forwarder may give it up.
-                task.stamp.timeout_start = task.stamp.timeout_start.min(cx.since);
-            }
             slot.record_use(&self.nexus, || &[ALL_BLOCKS], cx.now);
         }
         let candidate = changes.then(|| self.candidate(slot, cx.service)).flatten();
         // MODE SELECT has already taken effect.
-        let change = (changes && request.is_some()).then(|| self.change(slot, task.stamp.proof, cx));
+        let change = (changes && request.is_some()).then(|| {
+            QueuedChange::new(
+                self.change(slot, task.stamp.proof, cx),
+                self.link_proof(&task.stamp, cx),
+                cx.stall_bound(),
+            )
+        });
         self.jobs.start_reservation(task, slot, request, change, candidate, cx);
         Ok(running_job(true, cx))
     }

@@ -35,11 +35,21 @@ impl Tasks {
             // The task was ended after this outcome had been queued.
             (state @ State::Held(_), _) => self.table.put(task, state),
             (_, Completion::Local(Outcome::Revoked)) => return Err(Lost),
-            (State::Running(_), Completion::Local(Outcome::Reserved(Reply::Displaced))) => {
-                // Later commands have not waited for this one.
-                let may_follow =
-                    self.nexus.returns_commands() || !cx.is_late(&task.stamp) && !task.is_served();
-                match if may_follow { self.follow_lu(&mut task, cx) } else { Err(Refusal::Moved.into()) } {
+            (
+                State::Running(_),
+                Completion::Local(Outcome::Reserved(reply @ (Reply::Displaced | Reply::Late))),
+            ) => {
+                // Later commands have not waited for this one. Only an NVMe host's answer to a ping makes up for that.
+                let is_repeatable =
+                    self.nexus.profile().abandons_whole_paths || lusd_scsi::is_repeatable(&task.cdb);
+                let refusal = match reply {
+                    Reply::Late => (!is_repeatable).then_some(Refusal::Late),
+                    _ if self.nexus.returns_commands() => None,
+                    _ => (task.is_served() || cx.is_late(&task.stamp) && !is_repeatable)
+                        .then_some(Refusal::Moved),
+                };
+                task.stamp.timeout_start = cx.now;
+                match refusal.map_or_else(|| self.follow_lu(&mut task, cx), |refusal| Err(refusal.into())) {
                     Ok(()) => self.resume(task, cx),
                     Err(end) => self.end(task, end, cx),
                 }

@@ -13,7 +13,7 @@ use lusd_block::copy::RemoteAccess;
 use lusd_block::copy::abort::CopyAbort;
 use lusd_block::lu::Unit;
 use lusd_block::shard::inbox::ForwardOutcome;
-use lusd_block::stale::limits::{ANSWER_REPORT_INTERVAL, RECORD_DELAY, copy_ping_age, usable_age};
+use lusd_block::stale::limits::{ANSWER_REPORT_INTERVAL, RECORD_DELAY, job_ping_age, usable_age};
 use lusd_block::stale::{Proof, is_older};
 use lusd_sam::{Command, CommandResult, TaskAttribute, Transport};
 use lusd_scsi::{
@@ -357,12 +357,12 @@ impl Tasks {
             if cx.is_overdue(attempt.sent) && opcode::is_read_or_write(&task.cdb) {
                 task.unit.forward_progress.note_wait(cx.now);
             }
-            if task.is_copy()
+            if (task.is_copy() || opcode::changes_reservation(&task.cdb))
                 && !attempt.cancel.is_cancelled()
-                && is_older(cx.since, copy_ping_age(cx.stall_bound()), cx.now)
+                && is_older(cx.since, job_ping_age(cx.stall_bound()), cx.now)
             {
                 cx.proto.ping();
-                if cx.is_overdue(cx.since) {
+                if task.is_copy() && cx.is_overdue(cx.since) {
                     attempt.cancel(Some(Fault::CopyAborted));
                 }
             }

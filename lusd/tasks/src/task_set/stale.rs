@@ -4,9 +4,10 @@
 //! The history does not count a session against itself, although a host may time a write out and send newer data on the
 //! same connection. So no command may overtake a late change of its connection on the same blocks.
 
+use std::sync::Weak;
 use std::time::Instant;
 
-use lusd_block::stale::limits::usable_age;
+use lusd_block::stale::limits::{job_ping_age, usable_age};
 use lusd_block::stale::{Change, Check, LU_STATE, Proof, Ruling, UsedBy, blocks_of, is_older};
 use lusd_block::work::TaskStamp;
 use lusd_common::clock;
@@ -64,6 +65,34 @@ impl Tasks {
         }
     }
 
+    /// Passes the newest acknowledgements to the reservation changes in the LUs' queues, and pings the host in time.
+    #[cold]
+    pub(super) fn renew_queued_changes(&mut self, cx: &mut TaskContext<'_, impl Transport>) {
+        self.jobs.queued_changes.retain(|change| change.strong_count() > 0);
+        for change in self.jobs.queued_changes.iter().filter_map(Weak::upgrade) {
+            let answered = match (&self.nexus.peer, self.nexus.origin().controller()) {
+                (Some(peer), _) => peer.host_answered,
+                (None, Some(controller)) => Some(controller.proven(cx.now)),
+                (None, None) => Some(cx.since),
+            };
+            change.renew(answered, self.nexus.releases_on_silence().then_some(cx.since));
+            if is_older(cx.since, job_ping_age(cx.stall_bound()), cx.now) {
+                cx.proto.ping();
+            }
+        }
+    }
+
+    /// For a forwarded change, returns a time at which its forwarder had not given it up.
+    #[inline]
+    pub(super) fn link_proof(
+        &self,
+        stamp: &TaskStamp,
+        cx: &TaskContext<'_, impl Transport>,
+    ) -> Option<Instant> {
+        let time = || if stamp.may_wait { cx.since } else { stamp.timeout_start.min(cx.since) };
+        self.nexus.releases_on_silence().then(time)
+    }
+
     /// Fails if the forwarder of a change may have reported it as ended, because their link was silent. Also fails for
     /// the copy of a daemon that is down.
     #[inline]
@@ -72,9 +101,9 @@ impl Tasks {
         stamp: &TaskStamp,
         cx: &TaskContext<'_, impl Transport>,
     ) -> Result<(), Refusal> {
-        let is_released = self.nexus.releases_on_silence()
-            && (cx.is_overdue(if stamp.may_wait { cx.since } else { stamp.timeout_start.min(cx.since) })
-                || self.copies_for_down_daemon(cx));
+        let is_released = self
+            .link_proof(stamp, cx)
+            .is_some_and(|time| cx.is_overdue(time) || self.copies_for_down_daemon(cx));
         if is_released && Check::PeerLink.is_on() { Err(Refusal::Late) } else { Ok(()) }
     }
 
@@ -112,7 +141,7 @@ impl Tasks {
         if task.may_change() {
             self.renew_proof(&mut task.stamp, cx.now);
             self.check_link(&task.stamp, cx)?;
-            // The command is judged again when its turn comes, so ask now if its proof would not last.
+            // The command is judged again when it is queued, so ask now if its proof would not last.
             let soon = cx.now + (cx.stall_bound() - usable_age(cx.stall_bound()));
             match self.judge(task.tag, slot, task.stamp.proof, soon, cx) {
                 Err(Halt::End(_)) => self.judge(task.tag, slot, task.stamp.proof, cx.now, cx)?,

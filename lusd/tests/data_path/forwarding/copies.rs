@@ -20,6 +20,7 @@ use crate::reservations::{
     CLEAR, EXCLUSIVE_ACCESS, PREEMPT_AND_ABORT, REGISTER, REGISTRANTS_ONLY, RESERVE, pr_out,
 };
 use crate::throttle::iops;
+use crate::waiting::{real_limits, stay};
 
 /// COPY ABORTED, THIRD PARTY DEVICE FAILURE.
 const FAILED: (u8, u8, u8) = (0x0a, 0x0d, 0x01);
@@ -246,7 +247,7 @@ fn copy_waits_while_its_destination_has_no_owner_and_then_succeeds() {
     let Fixture { cluster, second, mut host, .. } = Fixture::new(&limits());
     let stopped = cluster.gateways[0].runtime.block_on(cluster.units[0].stop(AccessState::Standby));
     let tag = host.submit(&copy(&[&second[1], &cluster.units[1]], &[(8, 0, 0)]).on(1));
-    host.assert_stays_quiet();
+    stay(&mut host, 30);
     cluster.units[2].serve(cluster.next_epoch(), stopped.unwrap());
     host.answer(tag).good();
     host.clear_attentions(0);
@@ -439,10 +440,54 @@ fn barrier_after_a_failover_ends_the_write_that_a_copy_has_left_at_another_daemo
     }
 }
 
+#[test]
+fn copy_waits_for_a_remote_write_without_a_limit() {
+    for at in [1, 2] {
+        let mut fixture = Fixture::new(&real_limits());
+        fixture.host = fixture.cluster.gateways[at].session();
+        let tag = fixture.start_hung_copy();
+        stay(&mut fixture.host, 40);
+        fixture.cluster.end_hang(0);
+        fixture.host.answer(tag).good();
+        assert!(fixture.other.run(&Command::read(0, 8)).good().data == pattern(1, 4096));
+    }
+}
+
+#[test]
+fn copy_of_a_silent_host_overwrites_no_newer_data_after_a_long_stall() {
+    for at in [1, 2] {
+        let mut fixture = Fixture::new(&real_limits());
+        fixture.host = fixture.cluster.gateways[at].session();
+        let Fixture { cluster, second, host, other } = &mut fixture;
+        cluster.hang.begin(0..8 * 512);
+        host.submit(&copy(&[&second[1], &cluster.units[1]], &[(8, 0, 0), (8, 0, 100)]).on(1));
+        stay(host, 20);
+        stay(other, 5);
+        other.run(&write(100, 7)).good();
+        fixture.assert_range_locked();
+        stay(&mut fixture.other, 1);
+        assert!(fixture.other.run(&Command::read(100, 8)).good().data == pattern(7, 4096));
+    }
+}
+
+#[test]
+fn copy_fails_if_its_destination_needs_an_administrator() {
+    for at in [0, 1] {
+        let mut fixture = Fixture::new(&real_limits());
+        let (cluster, command) = (&fixture.cluster, fixture.copy());
+        drop(cluster.gateways[0].runtime.block_on(cluster.units[0].stop(AccessState::Standby)));
+        let tag = fixture.host.submit(&command);
+        stay(&mut fixture.host, 1);
+        cluster.units[at].scsi.set_access(AccessState::ManualInterventionRequired);
+        assert_eq!(clock::coarsely(|| fixture.host.answer(tag)).code(), (0x0a, 0x0d, 0x02), "not reachable");
+    }
+}
+
 /// The destination's owner is alive, but never completes the write.
 #[test]
-fn copy_is_aborted_when_a_remote_write_times_out() {
+fn copy_is_aborted_when_a_write_at_an_old_daemon_times_out() {
     let mut fixture = Fixture::new(&limits());
+    fixture.cluster.network.has_old_owner.store(true, SeqCst);
     let tag = fixture.start_hung_copy();
     assert_eq!(clock::coarsely(|| fixture.host.answer(tag)).code(), (0x0a, 0, 0), "COPY ABORTED");
     // The other host has read nothing meanwhile, so its next write would be late.

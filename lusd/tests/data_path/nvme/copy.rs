@@ -308,3 +308,19 @@ fn copy_continues_when_its_destination_moves() {
     assert_eq!(host.wait(id).status, 0);
     host.assert_reads(0, &data);
 }
+
+#[test]
+fn copy_waits_without_a_limit() {
+    for daemon in [OWNER, FORWARDER] {
+        let fabric = fabric();
+        let (mut host, data) = (fabric.host(daemon), pattern(1, 5 << 20));
+        store(&mut host, SOURCE, 0, &data);
+        fabric.cluster.hang.begin(0..4096);
+        let id = host.submit(Request::copy(1, 0, &[(SOURCE, 0, 5 * MIB)]));
+        host.stay(30);
+        assert_eq!(fabric.cluster.hang.count(), 1);
+        fabric.cluster.end_hang(OWNER);
+        assert_eq!(host.wait(id).status, 0, "at daemon {daemon}");
+        assert_holds(&mut host, 0, &data);
+    }
+}

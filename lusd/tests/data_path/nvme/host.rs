@@ -135,6 +135,14 @@ impl Host {
         self.serve_until("the time has passed", |_| clock::since(begun) >= time);
     }
 
+    /// Lets `seconds` pass, and keeps the controller alive.
+    pub(super) fn stay(&mut self, seconds: u32) {
+        for _ in 0..seconds {
+            clock::coarsely(|| self.serve_for(Duration::from_secs(1)));
+            self.controller.keep_alive().unwrap();
+        }
+    }
+
     #[track_caller]
     pub(super) fn wait(&mut self, id: u16) -> Response {
         loop {

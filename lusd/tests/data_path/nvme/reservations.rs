@@ -5,6 +5,7 @@ use lus_load::nvme::request::Request;
 
 use super::host::{Host, deallocate, read, write};
 use super::{FORWARDER, Fabric, OWNER};
+use crate::reservations::block_reservation_task;
 
 const INVALID_FIELD: u16 = 0x002;
 const HOST_ID_INCONSISTENT: u16 = 0x018;
@@ -142,5 +143,46 @@ fn mask_suppresses_a_notification() {
         other.good(command(0x15, CLEAR, &[0xb, 0]));
         host.io.execute_ok(read(0, 1)).unwrap();
         assert_eq!(host.admin(Request::get_log(NOTIFICATION_LOG, 64)).data[8], expected);
+    }
+}
+
+#[test]
+fn reservation_commands_wait_while_the_record_hangs() {
+    for daemon in [OWNER, FORWARDER] {
+        let fabric = Fabric::start();
+        let (mut host, mut other) = (fabric.host(daemon), fabric.other_host(OWNER));
+        host.good(register(0, 0, 0xa));
+        host.good(acquire(WRITE_EXCLUSIVE, 0xa, 0));
+        let resume = block_reservation_task(&fabric.cluster.gateways[OWNER]);
+        let commands = [
+            report(4096),
+            acquire(WRITE_EXCLUSIVE, 0xa, 0),
+            register(0, 0, 0xa),
+            register(REPLACE, 0xa, 0xb),
+        ];
+        let ids = commands.map(|command| host.submit(command));
+        host.stay(30);
+        other.good(read(0, 1));
+        resume.send(()).unwrap();
+        assert_eq!(ids.map(|id| host.wait(id).status), [0; 4], "at daemon {daemon}");
+        assert_eq!(registrants(&mut other), [(0xb, true)]);
+    }
+}
+
+#[test]
+fn reservation_change_of_a_silent_host_starts_after_a_stall_only_when_the_host_answers() {
+    for daemon in [OWNER, FORWARDER] {
+        let fabric = Fabric::start();
+        let (mut host, mut other) = (fabric.host(daemon), fabric.other_host(OWNER));
+        host.good(register(0, 0, 0xa));
+        let resume = block_reservation_task(&fabric.cluster.gateways[OWNER]);
+        let id = host.submit(acquire(WRITE_EXCLUSIVE, 0xa, 0));
+        other.stay(5);
+        other.good(write(0, &[1; 512]));
+        resume.send(()).unwrap();
+        other.stay(1);
+        assert_eq!(registrants(&mut other), [(0xa, false)]);
+        assert_eq!(host.wait(id).status, 0, "at daemon {daemon}");
+        assert_eq!(registrants(&mut other), [(0xa, true)]);
     }
 }

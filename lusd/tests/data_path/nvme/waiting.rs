@@ -71,10 +71,7 @@ fn commands_for_a_controllers_only_namespace_wait_without_a_limit() {
         fabric.publish(|_| {});
         let mut host = fabric.host(daemon);
         let ids = [fabric.hang_write(&mut host), host.submit(write(100, &[2; 512]))];
-        for _ in 0..3 {
-            clock::coarsely(|| host.serve_for(Duration::from_secs(10)));
-            host.controller.keep_alive().unwrap();
-        }
+        host.stay(30);
         fabric.cluster.end_hang(OWNER);
         assert_eq!(ids.map(|id| host.wait(id).status), [0; 2], "at daemon {daemon}");
     }
