@@ -93,9 +93,14 @@ impl Usage {
         self.buffers + self.backlog + bytes <= self.sixteenths(count)
     }
 
+    /// Returns true if a hung buffer of `bytes` may stop counting against its connection and its pool.
+    pub fn may_set_aside(&self, bytes: usize, connection_hung: usize) -> bool {
+        connection_hung + bytes <= self.connection_limit && self.may_hang(bytes)
+    }
+
     /// Returns true if `bytes` more may hang: the pool's hung buffers then have at most half of what other pools leave.
     #[inline]
-    pub fn may_hang(&self, bytes: usize) -> bool {
+    fn may_hang(&self, bytes: usize) -> bool {
         self.hung + bytes <= (self.available + self.hung) / 2
     }
 

@@ -342,11 +342,11 @@ impl Charge {
     }
 
     /// Stops counting this memory against its Ceph pool's limit, because the operation that holds it is slow. Does
-    /// nothing if the total memory exempted in this way would exceed the connection's limit.
+    /// nothing unless [`Usage::may_set_aside`] allows it.
     pub fn set_aside(&mut self) {
         let share = &self.share;
         if self.account != Account::Buffer
-            || share.used[Account::Aside as usize].load(SeqCst) + self.bytes > share.limit
+            || !share.usage().may_set_aside(self.bytes, share.used[Account::Aside as usize].load(SeqCst))
         {
             return;
         }
@@ -445,17 +445,20 @@ mod tests {
     }
 
     /// Simulates RADOS pools that hang: the I/O to each one takes all the buffer memory it can get, and never frees it.
+    /// One connection's buffers are found to hang before the next connection begins.
     #[test]
     fn hung_pools_leave_memory_for_other_pools() {
         const LIMIT: usize = 1 << 30;
         const PIECE: usize = 4096;
         let daemon = DataMemory::new(LIMIT);
         let mut held = Vec::new();
-        for (pool, least) in [(1, LIMIT / 2), (2, LIMIT / 20), (3, LIMIT / 200)] {
+        for (pool, least) in [(1, LIMIT / 2), (2, LIMIT / 20), (3, LIMIT / 400)] {
             let before = daemon.used();
             for _ in 0..64 {
                 let share = share(&daemon, LIMIT / 32, Some(pool));
-                held.extend(std::iter::from_fn(|| share.try_charge(PIECE)));
+                let mut charges = Vec::from_iter(std::iter::from_fn(|| share.try_charge(PIECE)));
+                charges.iter_mut().for_each(Charge::set_aside);
+                held.push(charges);
             }
             assert!(daemon.used() - before >= least, "pool {pool} has {}", daemon.used() - before);
         }

@@ -183,9 +183,7 @@ impl Tasks {
                 State::Waiting(Wait::Retry(_), _) => cx.is_overdue(task.stamp.accepted),
                 _ => false,
             };
-            if let Some(charge) =
-                task.charge.as_mut().filter(|charge| hangs && charge.share().usage().may_hang(charge.bytes()))
-            {
+            if let Some(charge) = task.charge.as_mut().filter(|_| hangs) {
                 charge.set_aside();
             }
         }
