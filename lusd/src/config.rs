@@ -541,6 +541,7 @@ impl Config {
             buffers: BufferLimits {
                 total: s.number("lus_data_memory"),
                 connection: s.number("lus_connection_memory"),
+                reserves_credit: s.is_true("lus_reserve_first_bursts"),
             },
             iscsi: IscsiLimits {
                 connections: s.number("lus_connections_max"),

@@ -199,7 +199,7 @@ mod tests {
 
     #[test]
     fn data_buffer_shortage_raises_a_health_check_after_five_consecutive_polling_intervals() {
-        let service = DataPath::new(Limits::default().with(|limits| limits.buffers.total = 8 << 20), 1);
+        let service = DataPath::new(Limits::default().with(|limits| limits.buffers.total = 16 << 20), 1);
         let connection = ConnectionMemory::new(service.tasks.memory.clone(), 8 << 20);
         let reported = || {
             service.block.health_checks.report().troubles.into_iter().map(|one| one.text).collect::<Vec<_>>()
@@ -221,7 +221,7 @@ mod tests {
         assert_eq!(
             reported(),
             [
-                "commands wait for data memory: lus_data_memory is 8M; raise it and restart the daemon, unless lus health shows an unresponsive pool"
+                "commands wait for data memory: lus_data_memory is 16M; raise it and restart the daemon, unless lus health shows an unresponsive pool"
             ]
         );
     }

@@ -51,7 +51,7 @@ tests:
       - {series: 'ceph_lus_bdev_errors_total{instance="a",bdev_name="rbd/a",sense="medium_error"}', values: "0+1x30"}
       # A disk's first error. Daemons export these counters at 0, so that the alert sees the first increase.
       - {series: 'ceph_lus_bdev_errors_total{instance="a",bdev_name="rbd/b",sense="data_protect"}', values: "0x26 1x4"}
-      - {series: 'ceph_lus_data_memory_bytes{instance="a"}', values: "95x30"}
+      - {series: 'ceph_lus_data_memory_bytes{instance="a"}', values: "38x30"}
       - {series: 'ceph_lus_data_memory_limit_bytes{instance="a"}', values: "100x30"}
       - {series: 'ceph_lus_logins_failed_total{instance="a"}', values: "0+5x30"}
     promql_expr_test:

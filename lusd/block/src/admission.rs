@@ -8,13 +8,18 @@
 //! |---|---|---|---|
 //! | a small buffer | all | 14 | |
 //! | backlog | all, in addition | 13 | the pool's backlog within 11 |
-//! | a large buffer | three quarters | 12 | |
+//! | a large buffer | three quarters | 12 | twice the connection's buffers would fit too |
 //! | backlog of a deep queue for a stalled disk | all, in addition | 10 | the pool's backlog within 9 |
 //! | a further small buffer for a disk that is not ready | three quarters | 10 | |
 //! | a further large buffer for such a disk | a quarter | | the pool's buffers within 2 |
 //!
 //! *Backlog* is the unsolicited data of writes that wait for their buffer. Buffers always get 2 sixteenths, so that the
 //! backlog can drain. Stalled disks get no buffer once their pool's buffers, with those that hang, have half.
+//!
+//! The backlog of an iSCSI host has separate memory, which its [`credit`] reserves. The table applies to it only if the
+//! daemon has more sessions than that memory can honour, and they have filled it.
+
+pub mod credit;
 
 /// A buffer up to this size is small. Heartbeats and the commands of a quiet host must not wait behind large transfers.
 pub const SMALL_BYTES: usize = 64 << 10;
@@ -22,6 +27,10 @@ pub const SMALL_BYTES: usize = 64 << 10;
 const DEEP_QUEUE_DIVISOR: usize = 32;
 /// The sixteenths of a pool's memory that large buffers may fill.
 const LARGE_BUFFER_SIXTEENTHS: usize = 12;
+
+/// A large buffer must leave room for this multiple of its connection's buffers. Scarce memory is thus shared evenly, and
+/// does not stay with the connections that came first.
+const MARGIN_FACTOR: usize = 2;
 
 /// The state of a command's disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -104,6 +113,19 @@ impl Usage {
         self.hung + bytes <= (self.available + self.hung) / 2
     }
 
+    /// Returns true if the pool has hung buffers, and so many buffers in all that its stalled disks get no large ones.
+    pub fn is_exhausted_by_hang(&self) -> bool {
+        self.hung > 0 && !self.may_hang(self.buffers + lusd_scsi::MAX_TRANSFER_BYTES as usize)
+    }
+
+    /// Returns true if the pool's hung I/O keeps even a ready disk from getting a buffer of `bytes`.
+    pub fn starves(&self, bytes: usize) -> bool {
+        let unlimited = Self { connection_limit: usize::MAX, ..*self };
+        bytes > 0
+            && self.is_exhausted_by_hang()
+            && decide(Need::Buffer { bytes, held: 0 }, Disk::Ready, &unlimited) != Verdict::Grant
+    }
+
     /// Returns true if the pool has no memory left for large buffers.
     #[inline]
     pub fn is_tight(&self) -> bool {
@@ -142,12 +164,13 @@ pub fn decide(need: Need, disk: Disk, usage: &Usage) -> Verdict {
         Need::Buffer { bytes, held } => {
             let (own, buffers) = (usage.connection_buffers + bytes, usage.buffers + bytes);
             let is_guaranteed = || buffers <= usage.sixteenths(2);
+            let with_margin = bytes + MARGIN_FACTOR * usage.connection_buffers;
             // A disk's first buffer is granted as for a ready one. Its command finds the owner, or the end of the delay.
             let fits = match (disk != Disk::Ready && held > 0, bytes <= SMALL_BYTES) {
                 (false, true) => own <= limit && (usage.total_fits(bytes, 14) || is_guaranteed()),
                 (false, false) => {
                     own <= limit / 4 * 3
-                        && (usage.total_fits(bytes, LARGE_BUFFER_SIXTEENTHS) || is_guaranteed())
+                        && (usage.total_fits(with_margin, LARGE_BUFFER_SIXTEENTHS) || is_guaranteed())
                 }
                 (true, true) => own <= limit / 4 * 3 && usage.total_fits(bytes, 10),
                 (true, false) => own <= limit / 4 * 3 && held < limit / 4 && is_guaranteed(),
@@ -220,6 +243,8 @@ mod tests {
             (small(0), [24, 0, 24, 0, 0], [Grant; 4]),
             (large(1), [1, 0, 128, 0, 0], [Grant, Wait, Wait, Wait]),
             (large(0), [0, 0, 128, 0, 0], [Grant; 4]),
+            (large(0), [8, 0, 752, 0, 0], [Wait; 4]),
+            (large(0), [7, 0, 752, 0, 0], [Grant, Grant, Grant, Wait]),
             (large(0), [0, 0, 128, 640, 0], [Wait; 4]),
             (large(0), [0, 0, 10, 640, 0], [Grant; 4]),
             (small(0), [0, 0, 192, 640, 0], [Grant; 4]),

@@ -8,6 +8,8 @@
 //! If all of a pool's memory is held by commands that need more, or that wait for an older command, the pool's reserve
 //! lets the oldest ones complete one at a time.
 
+mod credit;
+
 use std::cell::{Ref, RefCell};
 use std::collections::HashMap;
 use std::rc::Rc;
@@ -19,6 +21,8 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
+use self::credit::{ConnectionCredit, CreditMemory};
+use crate::admission::credit::{Credit, credit_memory};
 use crate::admission::{Disk, Need, Usage, Verdict, decide};
 
 /// Size in bytes of the buffer reserve that is kept for each Ceph pool to prevent deadlock. Enough for the largest
@@ -32,8 +36,10 @@ const SHORTAGE_CHECKS: u32 = 5;
 /// The daemon's budget for data buffers. All sizes are in bytes.
 #[derive(Debug)]
 pub struct DataMemory {
+    /// The budget without the memory for credit.
     limit: usize,
     used: AtomicUsize,
+    credit: Arc<CreditMemory>,
     /// Set if the daemon's budget has refused an allocation since the last check.
     refused: AtomicBool,
     /// Number of consecutive calls of `is_short` that found a refused allocation.
@@ -82,8 +88,18 @@ impl PoolMemory {
 impl DataMemory {
     /// Creates a budget of `limit` bytes.
     pub fn new(limit: usize) -> Arc<Self> {
+        Self::divided(limit, 0)
+    }
+
+    /// Like [`DataMemory::new`], but keeps a part of the budget for the credit of iSCSI sessions.
+    pub fn with_credit(limit: usize) -> Arc<Self> {
+        Self::divided(limit, credit_memory(limit))
+    }
+
+    fn divided(total: usize, for_credit: usize) -> Arc<Self> {
+        let (limit, credit) = (total - for_credit, CreditMemory::new(for_credit));
         let (used, refused, short) = Default::default();
-        Arc::new(Self { limit, used, refused, short, pools: Mutex::default() })
+        Arc::new(Self { limit, used, credit, refused, short, pools: Mutex::default() })
     }
 
     /// Returns true if allocations have been failing for several seconds. Must be called once a second, by a single
@@ -97,7 +113,7 @@ impl DataMemory {
 
     /// Returns the number of bytes currently held by commands.
     pub fn used(&self) -> usize {
-        self.used.load(SeqCst)
+        self.used.load(SeqCst) + self.credit.used()
     }
 
     fn pool(&self, pool: PoolId) -> Arc<PoolMemory> {
@@ -119,14 +135,33 @@ impl DataMemory {
 pub struct ConnectionMemory {
     daemon: Arc<DataMemory>,
     limit: usize,
+    credit: Arc<ConnectionCredit>,
     shares: RefCell<Vec<(PoolId, Arc<Share>)>>,
+}
+
+impl Drop for ConnectionMemory {
+    /// Returns the credit at once, although orphans may keep the connection's shares for hours.
+    fn drop(&mut self) {
+        self.credit.set(0);
+    }
 }
 
 impl ConnectionMemory {
     /// Creates the buffer accounting of one connection, which may take up to `limit` bytes per Ceph pool from the
     /// budget `daemon`.
     pub fn new(daemon: Arc<DataMemory>, limit: usize) -> Rc<Self> {
-        Rc::new(Self { daemon, limit, shares: RefCell::default() })
+        let credit = ConnectionCredit::new(daemon.credit.clone());
+        Rc::new(Self { daemon, limit, credit, shares: RefCell::default() })
+    }
+
+    /// Reserves credit for a login, and returns it. It may have a smaller first burst than `wanted`.
+    pub fn offer_credit(&self, wanted: Credit) -> Credit {
+        self.credit.offer(wanted)
+    }
+
+    /// Replaces the offered credit with the negotiated one.
+    pub fn set_credit(&self, credit: Credit) {
+        self.credit.set(credit.bytes());
     }
 
     /// Returns the daemon-wide budget that this connection draws from.
@@ -146,9 +181,15 @@ impl ConnectionMemory {
     #[cold]
     fn add(&self, pool: PoolId) -> usize {
         let (daemon, limit) = (self.daemon.clone(), self.limit);
-        let pool_memory = daemon.pool(pool);
-        let share =
-            Share { daemon, pool: pool_memory, limit, used: Counters::default(), refused: false.into() };
+        let (pool_memory, credit) = (daemon.pool(pool), self.credit.clone());
+        let share = Share {
+            daemon,
+            pool: pool_memory,
+            credit,
+            limit,
+            used: Counters::default(),
+            refused: false.into(),
+        };
         let mut shares = self.shares.borrow_mut();
         shares.push((pool, Arc::new(share)));
         shares.len() - 1
@@ -171,10 +212,15 @@ impl ConnectionMemory {
         /// Maximum wait before retrying an allocation. No wakeup is sent for memory that another Ceph pool's commands
         /// release, or that was released before this call.
         const RETRY: std::time::Duration = std::time::Duration::from_millis(20);
-        let refused = |(_, share): &&(PoolId, Arc<Share>)| share.refused.swap(false, SeqCst);
-        let pool = self.shares.borrow().iter().find(refused).map(|(_, share)| share.pool.clone());
-        match pool {
-            Some(pool) => drop(tokio::time::timeout(RETRY, pool.freed()).await),
+        /// The same for a pool with hung I/O, for which hundreds of connections may wait for hours.
+        const HUNG_RETRY: std::time::Duration = std::time::Duration::from_millis(250);
+        let retry_of = |share: &Share| if share.usage().is_exhausted_by_hang() { HUNG_RETRY } else { RETRY };
+        let awaited = (self.shares.borrow().iter())
+            .filter(|(_, share)| share.refused.swap(false, SeqCst))
+            .map(|(_, share)| (retry_of(share), share.pool.clone()))
+            .min_by_key(|(retry, _)| *retry);
+        match awaited {
+            Some((retry, pool)) => drop(tokio::time::timeout(retry, pool.freed()).await),
             None => tokio::time::sleep(RETRY).await,
         }
     }
@@ -191,6 +237,7 @@ impl ConnectionMemory {
 pub struct Share {
     daemon: Arc<DataMemory>,
     pool: Arc<PoolMemory>,
+    credit: Arc<ConnectionCredit>,
     limit: usize,
     used: Counters,
     /// Set when a buffer allocation fails for this connection and Ceph pool.
@@ -209,7 +256,7 @@ impl Share {
             connection_limit: self.limit,
             connection_buffers: load(&self.used, Account::Buffer),
             connection_backlog: load(&self.used, Account::Backlog),
-            available: (self.daemon.limit + buffers + backlog).saturating_sub(self.daemon.used()),
+            available: (self.daemon.limit + buffers + backlog).saturating_sub(self.daemon.used.load(SeqCst)),
             buffers,
             backlog,
             hung: load(&self.pool.used, Account::Aside),
@@ -222,7 +269,7 @@ impl Share {
         self.charge(Need::Buffer { bytes, held: 0 }, Disk::Ready).ok()
     }
 
-    /// Reserves the memory for `need`, if [`decide`] grants it.
+    /// Reserves the memory for `need`, if the connection's credit covers it or [`decide`] grants it.
     ///
     /// # Errors
     /// Any other verdict.
@@ -233,6 +280,9 @@ impl Share {
     pub fn charge(self: &Arc<Self>, need: Need, disk: Disk) -> Result<Charge, Verdict> {
         let (account, bytes) = match need {
             Need::Buffer { bytes, .. } => (Account::Buffer, bytes),
+            Need::Backlog { bytes, .. } if self.credit.take(bytes) => {
+                return Ok(Charge { share: self.clone(), bytes, reserve: false, account: Account::Credit });
+            }
             Need::Backlog { bytes, .. } => (Account::Backlog, bytes),
             Need::Slot { .. } => unreachable!("a place in the command window is not memory"),
         };
@@ -310,6 +360,8 @@ enum Account {
     Buffer,
     Backlog,
     Aside,
+    /// Backlog in the memory for credit, which has its own counters.
+    Credit,
 }
 
 impl Charge {
@@ -326,7 +378,15 @@ impl Charge {
     /// Returns true for the unsolicited data of a write that waits for its buffer.
     #[inline]
     pub fn is_backlog(&self) -> bool {
+        matches!(self.account, Account::Backlog | Account::Credit)
+    }
+
+    /// Returns true for backlog that a stalled disk must leave to other disks.
+    pub fn yields_if_stalled(&self) -> bool {
+        let need = Need::Backlog { bytes: 0, may_pause: false };
         self.account == Account::Backlog
+            && self.bytes > 0
+            && decide(need, Disk::Stalled, &self.share.usage()) == Verdict::Refuse
     }
 
     /// Merges two reservations of buffer memory that were made for the same connection and Ceph pool.
@@ -372,6 +432,9 @@ impl Charge {
 impl Drop for Charge {
     fn drop(&mut self) {
         let share = &self.share;
+        if self.account == Account::Credit {
+            return share.credit.release(self.bytes);
+        }
         share.uncount(self.account, self.bytes);
         share.daemon.used.fetch_sub(self.bytes, SeqCst);
         if self.reserve {

@@ -10,7 +10,7 @@
 
 mod login;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::io::IoSlice;
 
 use bytes::{Bytes, BytesMut};
@@ -42,6 +42,7 @@ const GATHERED_MAX: usize = 64 << 10;
 const DIRECT_BYTES_MIN: u32 = 8 * 1024;
 /// SCSI status GOOD.
 const GOOD: u8 = 0;
+const TASK_SET_FULL: u8 = 0x28;
 
 /// A fatal session error: the target violated the protocol or rejected the login.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -151,6 +152,9 @@ pub struct Initiator {
     max_cmd_sn: Serial,
     exp_stat_sn: Serial,
     slots: Slab<Slot>,
+    /// The LUNs whose last write has ended with TASK SET FULL. Their writes send no unsolicited data, so that they can
+    /// wait at the target without memory.
+    full_luns: BTreeSet<u64>,
     count: u32,
     current: Current,
     gathered: BytesMut,
@@ -174,6 +178,7 @@ impl Initiator {
             max_cmd_sn: Serial(0),
             exp_stat_sn: Serial(0),
             slots: Slab::new(),
+            full_luns: BTreeSet::new(),
             count: 0,
             current: Current::Ignored,
             gathered: BytesMut::new(),
@@ -267,8 +272,8 @@ impl Initiator {
             data: BytesMut::new(),
         }));
         let len = write_data.len() as u32;
-        let awaits_r2t =
-            len > SMALL_WRITE_BYTES && self.outstanding_write_bytes() > DEEP_QUEUE_BYTES + len as usize;
+        let awaits_r2t = self.full_luns.contains(&lun)
+            || len > SMALL_WRITE_BYTES && self.outstanding_write_bytes() > DEEP_QUEUE_BYTES + len as usize;
         let burst = if awaits_r2t { 0 } else { len.min(self.params.first_burst_length) };
         let most = if self.params.immediate_data { self.params.max_send_data_segment_length } else { 0 };
         let immediate = burst.min(most);
@@ -592,6 +597,13 @@ impl Initiator {
         };
         if status == GOOD && task.write_data.is_empty() && task.data.len() as u64 != moved {
             return Err(InitiatorError::Protocol("GOOD status with incomplete data"));
+        }
+        if !task.write_data.is_empty() {
+            if status == TASK_SET_FULL {
+                self.full_luns.insert(task.lun);
+            } else if status == GOOD {
+                self.full_luns.remove(&task.lun);
+            }
         }
         let (sense, data) = (self.take_sense(), task.data.freeze());
         self.events

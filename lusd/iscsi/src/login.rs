@@ -108,6 +108,15 @@ impl Login {
         self.joined = Some(params.clone());
     }
 
+    /// Lowers the FirstBurstLength of a login that awaits its grant.
+    pub(crate) fn limit_first_burst(&mut self, bytes: u32) {
+        if let State::AwaitingGrant(state) = &mut self.state
+            && bytes < state.config.first_burst_length
+        {
+            Arc::make_mut(&mut state.config).first_burst_length = bytes;
+        }
+    }
+
     /// Processes a Login Request.
     ///
     /// # Errors

@@ -226,6 +226,13 @@ pub const OPTIONS: &[OptionSpec] = &[
         "FirstBurstLength: maximum unsolicited data per command (RFC 7143, 13.14)",
     ),
     row(
+        "lus_reserve_first_bursts",
+        Kind::Bool,
+        "true",
+        "keep half of lus_data_memory for the unsolicited data of iSCSI hosts, and offer a smaller \
+         FirstBurstLength as sessions use it up; if false, a long stall of Ceph can make the daemon refuse writes",
+    ),
+    row(
         "lus_max_burst_length",
         Kind::Bytes(512, (1 << 24) - 1),
         "1M",

@@ -29,11 +29,13 @@ pub struct BufferLimits {
     pub total: usize,
     /// Maximum buffer memory for one connection, in bytes.
     pub connection: usize,
+    /// True if a part of `total` is kept for the [credit](lusd_block::admission::credit) of iSCSI sessions.
+    pub reserves_credit: bool,
 }
 
 impl Default for BufferLimits {
     fn default() -> Self {
-        Self { total: 1 << 30, connection: 32 << 20 }
+        Self { total: 1 << 30, connection: 32 << 20, reserves_credit: true }
     }
 }
 
@@ -75,7 +77,11 @@ impl TaskService {
         Arc::new(Self {
             block,
             buffers,
-            memory: DataMemory::new(buffers.total),
+            memory: if buffers.reserves_credit {
+                DataMemory::with_credit(buffers.total)
+            } else {
+                DataMemory::new(buffers.total)
+            },
             peer_memory: DataMemory::new(buffers.total / PEER_POOL_DIVISOR),
             sessions,
             login_tracker: Arc::default(),

@@ -113,6 +113,7 @@ fn only_one_logout_succeeds_when_two_connections_log_each_other_out() {
 fn tmf_aborts_a_command_waiting_for_memory_on_another_connection() {
     let limits = limits_with(|iscsi| iscsi.max_connections = 3).with(|limits| {
         limits.buffers.total = 128 * KIB;
+        limits.buffers.reserves_credit = false;
         limits.buffers.connection = 128 * KIB;
     });
     let (gateway, _) = Gateway::with_ram(limits, 1);

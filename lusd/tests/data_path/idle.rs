@@ -51,6 +51,7 @@ fn command_window_reopens_when_memory_is_freed() {
     const WINDOW: u32 = 4;
     let limits = limits_with(|iscsi| iscsi.command_window = WINDOW).with(|limits| {
         limits.buffers.total = 1024 * KIB;
+        limits.buffers.reserves_credit = false;
         limits.buffers.connection = 192 * KIB;
     });
     let (gateway, _) = Gateway::with_ram(limits, 1);

@@ -263,13 +263,18 @@ fn write_after_an_idle_period_succeeds_if_the_host_answers_pings_only_when_it_se
 #[test]
 fn newer_write_does_not_overtake_a_late_one_that_waits_for_memory() {
     const LEN: usize = 128 << 10;
-    let (gateway, _) =
-        Gateway::with_ram(crate::waiting::real_limits().with(|limits| limits.buffers.total = 8 << 20), 1);
+    let (gateway, _) = Gateway::with_ram(
+        crate::waiting::real_limits().with(|limits| {
+            limits.buffers.total = 8 << 20;
+            limits.buffers.reserves_credit = false;
+        }),
+        1,
+    );
     crate::clock::pass(MOMENT);
     let mut host = gateway.session_of(HOST, "FirstBurstLength=131072\0");
-    let share = ConnectionMemory::new(gateway.service.tasks.memory.clone(), usize::MAX).of(None).clone();
-    let mut held = Vec::from_iter(std::iter::from_fn(|| share.try_charge(LEN)));
-    held.extend(share.try_reserve(0));
+    let share = || ConnectionMemory::new(gateway.service.tasks.memory.clone(), usize::MAX).of(None).clone();
+    let mut held = Vec::from_iter(std::iter::from_fn(|| share().try_charge(LEN)));
+    held.extend(share().try_reserve(0));
     let old = host.submit(&Command::write(0, &vec![1; LEN]).all_immediate());
     crate::waiting::stay(&mut host, 6);
     let newer = host.submit(&Command::write(0, &[2; 512]).all_immediate());

@@ -10,6 +10,7 @@ mod capacity;
 mod clock;
 mod connections;
 mod copy;
+mod credit;
 mod data;
 mod disconnects;
 mod discovery;

@@ -17,9 +17,11 @@ const KIB: usize = 1024;
 const BUSY: u8 = 0x08;
 const TASK_SET_FULL: u8 = 0x28;
 
+/// Limits without memory for credit, as for the sessions beyond those that it can honour.
 fn memory_limits(data_memory: usize, connection_memory: usize) -> Limits {
     limits().with(|limits| {
         limits.buffers.total = data_memory;
+        limits.buffers.reserves_credit = false;
         limits.buffers.connection = connection_memory;
     })
 }

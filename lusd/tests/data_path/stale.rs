@@ -107,6 +107,7 @@ fn write_data_sent_after_the_stall_bound_is_accepted_if_the_host_kept_answering_
 fn writes_that_time_out_waiting_for_memory_get_busy_and_the_command_behind_them_succeeds() {
     let limits = bounded().with(|limits| {
         limits.buffers.total = 128 * KIB;
+        limits.buffers.reserves_credit = false;
         limits.buffers.connection = 128 * KIB;
     });
     let (gateway, _) = Gateway::with_ram(limits, 2);

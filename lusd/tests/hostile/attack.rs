@@ -82,6 +82,11 @@ fn push(mut stream: &TcpStream, bytes: &[u8]) -> bool {
 
 /// Logs in. Returns `None` if the target refuses.
 fn login(to: SocketAddr, isid: u32, keys: &str) -> Option<TcpStream> {
+    negotiate(to, isid, keys).map(|(stream, _)| stream)
+}
+
+/// Like [`login`], and also returns the target's keys.
+fn negotiate(to: SocketAddr, isid: u32, keys: &str) -> Option<(TcpStream, String)> {
     let mut stream = connect(to);
     let pdu = Pdu::new(0x43, 0x87)
         .put(8, &[0x80, 0])
@@ -93,8 +98,9 @@ fn login(to: SocketAddr, isid: u32, keys: &str) -> Option<TcpStream> {
         return None;
     }
     let len = u32::from_be_bytes([0, header[5], header[6], header[7]]) as usize;
-    stream.read_exact(&mut vec![0; len.next_multiple_of(4)]).ok()?;
-    (header[36] == 0).then_some(stream)
+    let mut text = vec![0; len.next_multiple_of(4)];
+    stream.read_exact(&mut text).ok()?;
+    (header[36] == 0).then(|| (stream, String::from_utf8(text).unwrap()))
 }
 
 fn session(to: SocketAddr, isid: u32) -> Option<TcpStream> {
@@ -233,14 +239,18 @@ fn lengths(to: SocketAddr, until: Instant) -> Vec<TcpStream> {
     flood(to, until, sessions(to, SESSIONS), session, long)
 }
 
-/// Fills the command window with 1 MiB writes. Each has 256 KiB of immediate data, and its R2Ts are never answered.
+/// Fills the command window with 1 MiB writes. Each has a whole first burst of immediate data, and its R2Ts are never answered.
 fn unanswered(to: SocketAddr, until: Instant) -> Vec<TcpStream> {
-    let streams = sessions(to, FEW);
-    for stream in &streams {
+    let keys = format!("TargetName={TARGET}\0InitialR2T=No\0FirstBurstLength=262144\0");
+    let (streams, answers): (Vec<_>, Vec<_>) =
+        (0..FEW as u32).map(|isid| negotiate(to, isid, &keys).unwrap()).unzip();
+    for (stream, answer) in streams.iter().zip(answers) {
+        let burst = answer.split('\0').find_map(|pair| pair.strip_prefix("FirstBurstLength=")).unwrap();
+        let burst: usize = burst.parse().unwrap();
         stream.set_write_timeout(Some(Duration::from_secs(10))).unwrap();
         for i in 0..128_u32 {
             let pdu = Pdu::new(0x01, 0xa1).put_u32(16, i).put_u32(20, MIB as u32).put_u32(24, 1 + i);
-            let pdu = pdu.put(32, &Command::write_cdb(i * 2048 % 65_536, 2048)).with(&[i as u8; 256 * KIB]);
+            let pdu = pdu.put(32, &Command::write_cdb(i * 2048 % 65_536, 2048)).with(&vec![i as u8; burst]);
             assert!(push(stream, &pdu.encode()), "the target reads all commands within its window");
         }
     }

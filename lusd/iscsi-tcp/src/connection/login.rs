@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::rc::Rc;
 use std::time::Instant;
 
+use lusd_block::admission::credit::Credit;
 use lusd_block::shard::Shard;
 use lusd_common::clock;
 use lusd_iscsi::{
@@ -194,6 +195,10 @@ impl Connection {
                     }
                     LoginRoute::New | LoginRoute::OtherShard(_) => {
                         grant.tsih = self.service.tasks.sessions.next_session_id();
+                        if request.session_type == SessionType::Normal {
+                            let wanted = self.credit_with(self.service.limits.protocol.first_burst_length);
+                            self.proto.limit_first_burst(self.memory.offer_credit(wanted).first_burst);
+                        }
                         self.proto.login_grant(grant);
                     }
                 }
@@ -207,6 +212,10 @@ impl Connection {
                 self.proto.login_refuse(status);
             }
         }
+    }
+
+    fn credit_with(&self, first_burst: u32) -> Credit {
+        Credit { window: self.service.limits.protocol.command_window, first_burst }
     }
 
     /// Reports a rejected login to the health checks, if an administrator can fix the cause.
@@ -314,6 +323,12 @@ impl Connection {
     /// for their in-flight RADOS operations, which keep their block ranges locked against later I/O.
     pub(super) async fn enter_session(&mut self, info: &SessionInfo) -> Result<Option<Membership>, End> {
         let Some(nexus) = self.nexus.clone().filter(|nexus| nexus.target.is_some()) else { return Ok(None) };
+        let sends_unsolicited = info.params.immediate_data || !info.params.initial_r2t;
+        self.memory.set_credit(self.credit_with(if sends_unsolicited {
+            info.params.first_burst_length
+        } else {
+            0
+        }));
         if let Some(socket) = self.stream.tcp() {
             lusd_tcp::send_limit::lift(socket);
         }

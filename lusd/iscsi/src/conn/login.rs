@@ -16,6 +16,13 @@ use crate::text;
 const ADDRESS_LEN_MAX: usize = 255;
 
 impl Connection {
+    /// Lowers the FirstBurstLength for the login reported by the last [`Event::Login`]. `bytes` must be at least 512.
+    pub fn limit_first_burst(&mut self, bytes: u32) {
+        if let Some(login) = &mut self.login {
+            login.limit_first_burst(bytes);
+        }
+    }
+
     /// Accepts the login reported by the last [`Event::Login`].
     ///
     /// # Panics

@@ -28,7 +28,7 @@ pub(super) struct Queue {
 
 impl Task {
     /// Returns the charge against QoS limits, or `None` for a command that is exempt or not decoded yet.
-    fn cost(&self) -> Option<Cost> {
+    pub(super) fn cost(&self) -> Option<Cost> {
         match self.plan {
             Some(_) => cost_of(self.block_op()?),
             None => cost_of_command(&self.cdb, self.write_len.max(self.forwarded_read_len())),
@@ -122,7 +122,7 @@ impl Tasks {
         (if queue.since.is_some_and(|since| cx.is_overdue(since)) { Disk::Stalled } else { known }, queue)
     }
 
-    /// Admits a new command that is forwarded, has limits, or is for an unresponsive LU.
+    /// Admits a new command that is forwarded, has limits, is for an unresponsive LU, or follows one that lacks memory.
     #[cold]
     pub(super) fn admit_to_slow_lu(
         &mut self,
@@ -158,7 +158,10 @@ impl Tasks {
         if !self.competes_for_slot(task, cx) {
             return Ok(());
         }
+        // A disk that gets no buffer has no I/O that could show that it hangs.
+        let is_starved = |task: &Task| cx.memory.of(task.unit.data_pool()).usage().starves(task.missing);
         let disk = match self.known_state(task, cx) {
+            Disk::Ready if is_starved(task) => Disk::Stalled,
             known if task.plan.is_some() => known,
             // Only the age of its commands shows what happens to a disk at its owner.
             known => match self.examine_queue(task, known, cx) {
@@ -175,7 +178,9 @@ impl Tasks {
         if disk == Disk::Ready {
             return Ok(());
         }
-        let is_slow = |other: &Task| other.is_for(&task.unit) || self.known_state(other, cx) != Disk::Ready;
+        let is_slow = |other: &Task| {
+            other.is_for(&task.unit) || self.known_state(other, cx) != Disk::Ready || is_starved(other)
+        };
         let older = self.table.iter().filter(|(other, _)| !task.is_older_than(other) && is_slow(other));
         let window = cx.proto.command_window() as usize;
         match decide(Need::Slot { window, slow_commands: older.count() }, disk, &Usage::default()) {

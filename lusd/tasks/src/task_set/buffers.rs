@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use lusd_block::admission::{Disk, Need, SMALL_BYTES, Verdict, decide};
+use lusd_block::admission::{Disk, Need, SMALL_BYTES, Verdict};
 use lusd_block::memory::{Charge, Share};
 use lusd_sam::Transport;
 use lusd_scsi::Lun;
@@ -93,6 +93,10 @@ impl Tasks {
         share: &Arc<Share>,
         cx: &TaskContext<'_, impl Transport>,
     ) -> Option<Charge> {
+        // Reservation commands and the like do not wait for the disk's data.
+        if task.cost().is_none() && task.missing <= SMALL_BYTES {
+            return share.try_charge(task.missing);
+        }
         let (disk, queue) = self.classify(task, cx);
         // The buffer of a task that runs here belongs to its operation.
         let held = if task.hangs_here() { share.usage().connection_buffers } else { queue.held };
@@ -146,14 +150,7 @@ impl Tasks {
     /// be stalled only some seconds after its hosts have filled their queues.
     #[cold]
     pub(super) fn reclaim_backlog(&mut self, cx: &mut TaskContext<'_, impl Transport>) {
-        let must_yield = |task: &Task| {
-            task.charge.as_ref().filter(|charge| charge.is_backlog() && charge.bytes() > 0).is_some_and(
-                |charge| {
-                    let need = Need::Backlog { bytes: 0, may_pause: false };
-                    decide(need, Disk::Stalled, &charge.share().usage()) == Verdict::Refuse
-                },
-            )
-        };
+        let must_yield = |task: &Task| task.charge.as_ref().is_some_and(Charge::yields_if_stalled);
         let tags = self.table.select(|task, state| matches!(state, State::Waiting(..)) && must_yield(task));
         // If a task's disk is not stalled, it is not for the older tasks with that LUN and opcode either.
         let mut spared: SmallVec<[(Lun, u8); 4]> = SmallVec::new();

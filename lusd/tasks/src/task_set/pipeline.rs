@@ -137,7 +137,11 @@ impl Tasks {
             self.accept(task, cx)?;
             return Err(Wait::Capacity(refresh).into());
         }
-        if task.plan.is_none() || task.hangs_here() || self.qos.is_limited(&task.unit) {
+        if task.plan.is_none()
+            || task.hangs_here()
+            || self.qos.is_limited(&task.unit)
+            || self.table.lacks_memory
+        {
             self.admit_to_slow_lu(task, cx)?;
         }
         self.advance(task, cx)

@@ -251,7 +251,7 @@ impl Tasks {
             // The host may not retry often enough, and no other disk needs the command's place in the window.
             ForwardOutcome::Response(answer)
                 if answer.status == Status::TaskSetFull as u8
-                    && !self.window.is_shared()
+                    && !self.competes_for_slot(&task, cx)
                     && !task.is_overtaken() =>
             {
                 task.unit.forward_progress.note_wait(cx.now);

@@ -143,7 +143,8 @@ fn forwarder_repeats_the_writes_that_the_owner_has_no_memory_for() {
     let write = |i: u32| Command::write(i * 128, &pattern(i, 64 << 10)).all_immediate();
     let writes = Vec::from_iter((0..64).map(|i| host.submit(&write(i))));
     crate::waiting::stay(&mut host, 6);
-    assert!(cluster.gateways[0].service.tasks.refusals.count(Refusal::MemoryBacklog) > 0);
+    let refusals = cluster.gateways[0].service.tasks.refusals.count(Refusal::MemoryBacklog);
+    assert!((1..=64).contains(&refusals), "a repeated write must wait at the owner: {refusals} refusals");
     host.assert_quiet();
     cluster.end_hang(0);
     writes.into_iter().for_each(|write| drop(host.answer(write).good()));
@@ -184,11 +185,12 @@ fn connection_requests_more_while_its_link_delivers_more() {
 /// The first burst of [`scaled_down_cluster`].
 const SMALL_BURST: usize = 16 << 10;
 
-/// The default memory limits, scaled down by 16. Daemon 1 owns a second disk.
+/// The default memory limits, scaled down by 16, for backlog that no credit covers. Daemon 1 owns a second disk.
 fn scaled_down_cluster() -> Cluster {
     let mut cluster = Cluster::start(&limits().with(|limits| {
         limits.buffers.connection = 128 * SMALL_BURST;
         limits.buffers.total = 32 * limits.buffers.connection;
+        limits.buffers.reserves_credit = false;
     }));
     cluster.add_disk(1);
     cluster
@@ -288,11 +290,11 @@ fn small_commands_get_memory_at_once_while_large_ones_wait() {
     let cluster = scaled_down_cluster();
     let gateway = &cluster.gateways[1];
     let mut quiet = session_with_small_burst(gateway, 100);
-    let share = ConnectionMemory::new(gateway.service.tasks.memory.clone(), usize::MAX).of(None).clone();
+    let share = || ConnectionMemory::new(gateway.service.tasks.memory.clone(), usize::MAX).of(None).clone();
     let backlog = Need::Backlog { bytes: SMALL_BURST, may_pause: false };
-    let mut held = Vec::from_iter(std::iter::from_fn(|| share.try_charge(LARGE)));
-    held.extend(std::iter::from_fn(|| share.charge(backlog, Disk::Ready).ok()));
-    held.extend(share.try_reserve(0));
+    let mut held = Vec::from_iter(std::iter::from_fn(|| share().try_charge(LARGE)));
+    held.extend(std::iter::from_fn(|| share().charge(backlog, Disk::Ready).ok()));
+    held.extend(share().try_reserve(0));
     let large = quiet.submit(&Command::read(0, (LARGE / 512) as u16).on(1));
     for _ in 0..200 {
         quiet.run(&Command::read(0, 8).on(1)).good();

@@ -46,7 +46,8 @@ pub(crate) const DAEMONS: usize = 3;
 pub(crate) const HOSTS: usize = 2;
 pub(crate) const SHARDS: usize = 2;
 /// The lowest limits that the options permit, so that the writes of one host can reach them.
-pub(crate) const SMALLEST_BUFFERS: BufferLimits = BufferLimits { total: 8 << 20, connection: 8 << 20 };
+pub(crate) const SMALLEST_BUFFERS: BufferLimits =
+    BufferLimits { total: 8 << 20, connection: 8 << 20, reserves_credit: true };
 /// Linux times a command out after this time. By then, a daemon has also dropped the commands of a host that has left
 /// without closing its connection.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
@@ -254,12 +255,13 @@ impl Cluster {
     pub(crate) fn exhaust_memory(&self, daemon: usize, is_total: bool) -> Vec<Charge> {
         let (tasks, mut charges) = (&self.daemons[daemon].tasks, Vec::new());
         for pool in [&tasks.memory, &tasks.peer_memory] {
-            let share = ConnectionMemory::new(pool.clone(), usize::MAX).of(None).clone();
-            let take = |bytes| std::iter::repeat_n(bytes, 1 << 12).map_while(|bytes| share.try_charge(bytes));
+            let share = || ConnectionMemory::new(pool.clone(), usize::MAX).of(None).clone();
+            let take =
+                |bytes| std::iter::repeat_n(bytes, 1 << 12).map_while(|bytes| share().try_charge(bytes));
             // Only small buffers get the last of the memory.
             let smallest = if is_total { 0 } else { SMALL_BYTES.ilog2() + 1 };
             charges.extend((smallest..30).rev().flat_map(|shift| take(1 << shift)));
-            charges.extend(self.sim.chance(700).then(|| share.try_reserve(0)).flatten());
+            charges.extend(self.sim.chance(700).then(|| share().try_reserve(0)).flatten());
         }
         charges
     }

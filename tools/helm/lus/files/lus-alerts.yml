@@ -90,7 +90,8 @@ groups:
           description: "The host loses access to its disks if that path fails. Log it in to the other daemons' portals, and use multipath. Or use a floating portal."
 
       - alert: LUSMemoryShort
-        expr: ceph_lus_data_memory_bytes / ceph_lus_data_memory_limit_bytes > 0.9
+        # Buffers have half of the limit, and the large commands of one pool wait at three quarters of that.
+        expr: ceph_lus_data_memory_bytes / ceph_lus_data_memory_limit_bytes > 0.35
         for: 5m
         labels:
           severity: warning
