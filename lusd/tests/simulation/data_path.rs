@@ -26,11 +26,13 @@ pub(crate) const TIMEOUT_MIN: Duration = Duration::from_secs(5);
 /// No run takes this much simulated time.
 const RUN_TIMEOUT: Duration = Duration::from_secs(1000);
 
-/// The protocol of all hosts of a run. A disk cannot be mapped by both.
+/// The protocol of the hosts of a run. A disk cannot be mapped by both.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Protocol {
     Iscsi,
     Nvme,
+    /// Each host has [its own disks](cluster::OwnDisks), with the extents of NVMe hosts.
+    Both,
 }
 
 /// Runs `world` on a simulated clock. Returns its result and the trace.

@@ -9,6 +9,8 @@ mod numbering;
 pub(crate) mod pauses;
 mod scenarios;
 mod session;
+pub(crate) mod site;
+mod terms;
 mod tests;
 mod workload;
 

@@ -54,6 +54,7 @@ mod reserve;
 mod rules;
 mod run;
 mod sim;
+mod site;
 mod takeover;
 mod target;
 mod tests;

@@ -17,6 +17,7 @@ pub(crate) mod pauses;
 mod queue;
 mod random;
 mod scenarios;
+pub(crate) mod site;
 mod world;
 
 use std::time::Duration;

@@ -39,6 +39,8 @@ pub(crate) enum Kind {
     MissingStatus,
     /// A place in a command window, a buffer, a range lock or an operation remains when all commands have ended.
     Leftover,
+    /// A daemon's buffers exceed their limit.
+    MemoryLimit,
     /// A host gets other results through a forwarder than at the owner.
     PathsDiffer,
     /// Two instances or RADOS clients serve one LU in the same LU epoch.

@@ -12,17 +12,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lus_map::{Limits, LuId};
+use lusd::data_path::Limits as Options;
 use lusd_block::admission::SMALL_BYTES;
 use lusd_block::lu::Unit;
 use lusd_block::memory::{Charge, ConnectionMemory};
 use lusd_block::service::BlockService;
 use lusd_block::shard::Shard;
 use lusd_block::stale::ALL_BLOCKS;
-use lusd_block::stale::limits::{IDLE_PING_DELAY, STALL_BOUND};
+use lusd_block::stale::limits::IDLE_PING_DELAY;
 use lusd_completion::CompletionQueue;
 use lusd_iscsi_tcp::connection::serve_stream;
 use lusd_iscsi_tcp::service::{IscsiLimits, IscsiService};
-use lusd_nvme_tcp::service::{self as nvme, NvmeLimits, NvmeService};
+use lusd_nvme_tcp::service::{self as nvme, NvmeService};
 use lusd_scsi::{AccessState, Identity, LogicalUnit, LogicalUnitConfig};
 use lusd_tasks::forward::ForwardingPeer;
 use lusd_tasks::registry::Sessions;
@@ -30,7 +31,7 @@ use lusd_tasks::service::{BufferLimits, TaskService};
 use tokio::time::sleep;
 use uuid::Uuid;
 
-pub(crate) use self::map::{Map, Revocation};
+pub(crate) use self::map::{Map, OwnDisks, Revocation};
 use self::placement::Lu;
 use self::records::Records;
 use self::router::{Router, open_peer_session};
@@ -91,7 +92,7 @@ pub(crate) fn bandwidth(bytes: u64) -> Limits {
 }
 
 pub(crate) struct Daemon {
-    tasks: Arc<TaskService>,
+    pub(crate) tasks: Arc<TaskService>,
     /// Also serves the sessions of other daemons.
     iscsi: Arc<IscsiService>,
     nvme: Arc<NvmeService>,
@@ -107,10 +108,10 @@ pub(crate) struct Daemon {
 }
 
 impl Daemon {
-    fn start(index: usize, buffers: BufferLimits, lus: usize) -> Self {
+    fn start(index: usize, options: Options, lus: usize) -> Self {
         let sessions = Arc::<Sessions>::default();
-        let block = BlockService::new(SHARDS, STALL_BOUND, Arc::default(), sessions.clone());
-        let tasks = TaskService::new(block.clone(), sessions, buffers, open_peer_session);
+        let block = BlockService::new(SHARDS, options.stall_bound, Arc::default(), sessions.clone());
+        let tasks = TaskService::new(block.clone(), sessions, options.buffers, open_peer_session);
         let unit = |lu| {
             let scsi = LogicalUnit::new(LogicalUnitConfig::new(identity(lu), 1 << 30), AccessState::Standby);
             Unit::new(lu_id(lu), format!("disk{lu}"), scsi.unwrap(), SHARDS)
@@ -122,11 +123,9 @@ impl Daemon {
             thread.spawn(async move { drop(started.spawn_background()) });
             (shard, thread)
         });
-        let protocol = Arc::new(lusd_iscsi::Config { max_connections: 2, ..Default::default() });
-        let limits = IscsiLimits { idle_ping_delay: IDLE_PING_DELAY, protocol, ..IscsiLimits::default() };
         Self {
-            iscsi: IscsiService::new(tasks.clone(), limits),
-            nvme: NvmeService::new(tasks.clone(), NvmeLimits::default()),
+            iscsi: IscsiService::new(tasks.clone(), options.iscsi),
+            nvme: NvmeService::new(tasks.clone(), options.nvme),
             tasks,
             shards,
             units: (0..lus).map(unit).collect(),
@@ -178,13 +177,33 @@ impl Cluster {
         luns: usize,
         buffers: BufferLimits,
     ) -> Rc<Self> {
+        let config = Arc::new(lusd_iscsi::Config { max_connections: 2, ..Default::default() });
+        let iscsi =
+            IscsiLimits { idle_ping_delay: IDLE_PING_DELAY, protocol: config, ..IscsiLimits::default() };
+        Self::start_with_options(
+            sim,
+            protocol,
+            owners,
+            luns,
+            Options { buffers, iscsi, ..Options::default() },
+        )
+        .await
+    }
+
+    pub(crate) async fn start_with_options(
+        sim: Arc<Sim>,
+        protocol: Protocol,
+        owners: &[usize],
+        luns: usize,
+        options: Options,
+    ) -> Rc<Self> {
         let cluster = Rc::new(Self {
             sim,
             protocol,
             lus: owners.iter().map(|_| Lu::default()).collect(),
             map: Map::new(luns).into(),
             records: Records::default(),
-            daemons: std::array::from_fn(|index| Daemon::start(index, buffers, owners.len())),
+            daemons: std::array::from_fn(|index| Daemon::start(index, options.clone(), owners.len())),
             links: Default::default(),
             placement: Default::default(),
         });

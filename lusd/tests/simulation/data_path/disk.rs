@@ -120,7 +120,7 @@ pub(super) struct Image {
 
 impl Image {
     fn covered(&self, offset: u64, bytes: usize) -> Range<usize> {
-        let size = if self.protocol == Protocol::Nvme { NVME_EXTENT_BYTES } else { EXTENT_BYTES };
+        let size = if self.protocol == Protocol::Iscsi { EXTENT_BYTES } else { NVME_EXTENT_BYTES };
         offset as usize / size..(offset as usize + bytes).div_ceil(size)
     }
 

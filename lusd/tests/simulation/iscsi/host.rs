@@ -199,7 +199,7 @@ impl Host {
         let sim = &self.cluster.sim;
         match recovery {
             _ if session.has_ended() => {}
-            Recovery::Abort if timeout(TIMEOUT_MIN, session.abort(tag)).await == Ok(true) => {
+            Recovery::Abort if timeout(TIMEOUT_MIN, session.abort(0, tag)).await == Ok(true) => {
                 session.forget(tag);
                 return sim.now();
             }

@@ -1,6 +1,7 @@
 //! The iSCSI hosts of [`crate::pauses`], each with its own rules for retries and the settings of doc/hosts.
 
 use std::cell::{Cell, RefCell};
+use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -16,7 +17,7 @@ use crate::data_path::{Protocol, TIMEOUT_MIN, simulate};
 use crate::pauses::{self, Case, DISKS, Io, Kind, OWNER, SPARE};
 use crate::tests::{env_number, print_uncaptured};
 
-const INITIATOR: Initiator = Initiator {
+pub(super) const INITIATOR: Initiator = Initiator {
     is_synchronous: false,
     answers_pings: true,
     acknowledges_early: false,
@@ -24,18 +25,22 @@ const INITIATOR: Initiator = Initiator {
     initial_r2t: false,
 };
 const CHECK_CONDITION: u8 = 0x02;
-const BUSY: u8 = 0x08;
-const TASK_SET_FULL: u8 = 0x28;
-const ABORTED_COMMAND: u8 = 0x0b;
-const RESET: u8 = 0x29;
-const IN_TRANSITION: [u8; 3] = [2, 4, 0x0a];
+pub(super) const BUSY: u8 = 0x08;
+pub(super) const TASK_SET_FULL: u8 = 0x28;
+pub(super) const ABORTED_COMMAND: u8 = 0x0b;
+pub(super) const RESET: u8 = 0x29;
+pub(super) const IN_TRANSITION: [u8; 3] = [2, 4, 0x0a];
 const STANDBY: [u8; 3] = [2, 4, 0x0b];
 const UNAVAILABLE: [u8; 3] = [2, 4, 0x0c];
 const POLL: Duration = Duration::from_millis(500);
 /// The mean delays before QEMU's seven retries.
-const QEMU_DELAYS_MS: [u64; 7] = [8, 32, 128, 512, 2048, 8192, 32768];
+pub(super) const QEMU_DELAYS_MS: [u64; 7] = [8, 32, 128, 512, 2048, 8192, 32768];
 /// Linux without multipath and Windows fail their commands when they have had no session for this long.
 const NO_SESSION_TIMEOUT: Duration = Duration::from_secs(120);
+pub(super) const WINDOWS_TIMEOUT: Duration = Duration::from_secs(65);
+/// From this age on, Windows may fail a command even on a disk that only waits. The timeout of an older command can cost
+/// the first attempt at once, and four more timeouts follow.
+pub(super) const WINDOWS_PATIENCE: Duration = WINDOWS_TIMEOUT.saturating_mul(4);
 
 /// A host's reaction to a command that has not succeeded.
 enum Reaction {
@@ -46,10 +51,10 @@ enum Reaction {
 }
 
 /// The sum of [`Reaction::Count`] that fails a command in Windows. Linux allows one more failure.
-const FAILURES: u32 = 55;
+pub(super) const FAILURES: u32 = 55;
 /// Windows repeats a command ten times after BUSY, and then counts a failure. It gives up at the fifth failure.
-const ONE_BUSY: u32 = 1;
-const ONE_FAILURE: u32 = 11;
+pub(super) const ONE_BUSY: u32 = 1;
+pub(super) const ONE_FAILURE: u32 = 11;
 
 struct Host {
     cluster: Rc<Cluster>,
@@ -61,6 +66,10 @@ struct Host {
     /// The paths whose latest response was STANDBY.
     on_standby: RefCell<Vec<bool>>,
     last_session: Cell<u64>,
+    /// The newest session that a timeout has ended.
+    timed_out: Cell<u64>,
+    /// The disks that have the outage.
+    affected: Range<usize>,
 }
 
 impl Host {
@@ -74,6 +83,8 @@ impl Host {
             current: Cell::new(0),
             on_standby: vec![false; paths.len()].into(),
             last_session: Cell::new(0),
+            timed_out: Cell::new(0),
+            affected: case.affected(),
             paths,
         }
     }
@@ -125,13 +136,16 @@ impl Host {
         let (data, read_bytes) = io.number.map_or((Bytes::new(), bytes), |n| (pattern(io.lu, n, bytes), 0));
         let seconds = match self.kind {
             Kind::Qemu => 3600,
-            Kind::Windows => 65,
+            Kind::Windows => WINDOWS_TIMEOUT.as_secs(),
             _ => 120,
         };
         let response = session.submit(io.lu, &cdb, false, data, read_bytes).response;
         match timeout(Duration::from_secs(seconds), response).await {
+            // Windows also counts the recovery against the other commands that it ends.
+            Ok(Err(_)) if self.kind == Kind::Windows && self.timed_out.get() == session.id => End::Silent,
             Ok(response) => response.map_or(End::SessionLost, decode),
             Err(_) => {
+                self.timed_out.set(session.id);
                 session.close();
                 End::Silent
             }
@@ -152,6 +166,10 @@ impl Host {
             _ if is_qemu => Reaction::Fail,
             End::Failed(BUSY, _) if is_windows => Reaction::Count(ONE_BUSY),
             End::Failed(BUSY | TASK_SET_FULL, _) | End::Failed(_, IN_TRANSITION) => Reaction::Repeat,
+            End::Silent if is_windows => {
+                self.leave(path);
+                failure
+            }
             End::Silent | End::Failed(_, STANDBY | UNAVAILABLE) if self.paths.len() > 1 => {
                 self.leave(path);
                 if self.on_standby.borrow().contains(&false) { Reaction::Repeat } else { failure }
@@ -164,7 +182,7 @@ impl Host {
 
 impl pauses::Host for Host {
     async fn execute(&self, io: Io) -> Result<Bytes, String> {
-        let (sim, mut failures) = (&self.cluster.sim, 0);
+        let (sim, mut failures, mut issued) = (&self.cluster.sim, 0, Instant::now());
         loop {
             let (path, session) = self.usable_path().await?;
             let end = self.send(&session, io).await;
@@ -188,6 +206,17 @@ impl pauses::Host for Host {
                 }
                 Reaction::Fail => None,
             };
+            let is_inevitable = self.kind == Kind::Windows
+                && end == End::Silent
+                && self.affected.contains(&io.lu)
+                && issued.elapsed() >= WINDOWS_PATIENCE;
+            if delay_ms.is_none() && is_inevitable {
+                sim.note(|| {
+                    format!("{io:?} fails as on any disk that waits, and the application repeats it")
+                });
+                (failures, issued) = (0, Instant::now());
+                continue;
+            }
             sleep(Duration::from_millis(delay_ms.ok_or_else(|| format!("{end:?}"))?)).await;
         }
     }

@@ -21,12 +21,13 @@ use tokio::time::{Instant, sleep_until};
 use super::cluster::{TARGET, host_name};
 use super::network::Socket;
 use super::numbering::Numbering;
+use super::terms::Terms;
 use crate::data_path::log::End;
 use crate::sim::{Sim, report};
 
-/// The most data that a host sends in one PDU.
+/// The most data that a host sends in one PDU, unless it makes its own offer.
 const SEGMENT_BYTES: usize = 2048;
-/// FirstBurstLength and MaxBurstLength.
+/// The FirstBurstLength and MaxBurstLength that such a host offers.
 const BURST_BYTES: usize = 4096;
 
 /// The behaviour of a host's initiator.
@@ -79,6 +80,10 @@ pub(super) struct Session {
     pub(super) id: u64,
     sim: Arc<Sim>,
     initiator: Initiator,
+    /// The host's offer, and after the login the result of the negotiation.
+    pub(super) terms: Cell<Terms>,
+    /// Signals that a closed command window has opened, or that the session has ended.
+    pub(super) unblocked: Notify,
     socket: Socket,
     pub(super) numbering: Rc<Numbering>,
     /// The StatSN of the next status. `exp_stat_sn` is ahead of it after an early acknowledgement.
@@ -100,7 +105,9 @@ impl Session {
 
     /// Starts a second connection of this session.
     pub(super) fn add_connection(&self, id: u64, socket: Socket) -> Rc<Self> {
-        Self::start_with(id, self.sim.clone(), self.initiator, socket, self.numbering.clone())
+        let added = Self::start_with(id, self.sim.clone(), self.initiator, socket, self.numbering.clone());
+        added.terms.set(self.terms.get());
+        added
     }
 
     fn start_with(
@@ -114,6 +121,15 @@ impl Session {
             id,
             sim,
             initiator,
+            terms: Cell::new(Terms {
+                immediate_data: initiator.immediate_data,
+                initial_r2t: initiator.initial_r2t,
+                first_burst: BURST_BYTES,
+                max_burst: BURST_BYTES,
+                send_segment: SEGMENT_BYTES,
+                receive_segment: 8192,
+            }),
+            unblocked: Notify::new(),
             socket,
             numbering,
             next_stat_sn: Cell::new(None),
@@ -131,22 +147,17 @@ impl Session {
 
     /// Returns true if the login succeeds. The session may then have that many `connections`.
     pub(super) async fn log_in(&self, host: usize, isid: u32, connections: usize) -> bool {
-        let word = |value| if value { "Yes" } else { "No" };
         let mut keys =
             format!("InitiatorName={}\0TargetName={TARGET}\0SessionType=Normal\0", host_name(host));
         let tsih = self.numbering.tsih.get();
         if tsih == 0 {
-            keys += &format!(
-                "ImmediateData={}\0InitialR2T={}\0FirstBurstLength={BURST_BYTES}\0MaxBurstLength={BURST_BYTES}\0\
-                 MaxConnections={connections}\0",
-                word(self.initiator.immediate_data),
-                word(self.initiator.initial_r2t),
-            );
+            keys += &format!("{}MaxConnections={connections}\0", self.terms.get().keys());
         }
         let [a, b, c, d] = isid.to_be_bytes();
         let request =
             request::login(TO_FULL_FEATURE_PHASE, [a, b, c, d, 0, 0], tsih, (tsih != 0).into(), &keys);
         let Some(response) = self.request(request).await else { return false };
+        self.terms.update(|offer| offer.negotiate(&response));
         self.numbering.tsih.set(response.tsih());
         response.u32_at(field::LOGIN_STATUS) == 0
     }
@@ -160,9 +171,10 @@ impl Session {
         data: Bytes,
         read_bytes: usize,
     ) -> Submitted {
-        let tag = self.numbering.cmd_sn.get();
-        let immediate = if self.initiator.immediate_data { data.len().min(SEGMENT_BYTES) } else { 0 };
-        let unsolicited = if self.initiator.initial_r2t { immediate } else { data.len().min(BURST_BYTES) };
+        let (tag, terms) = (self.numbering.cmd_sn.get(), self.terms.get());
+        let burst = data.len().min(terms.first_burst);
+        let immediate = if terms.immediate_data { burst.min(terms.send_segment) } else { 0 };
+        let unsolicited = if terms.initial_r2t { immediate } else { burst };
         let flags = if is_ordered { ORDERED } else { SIMPLE } | if data.is_empty() { READ } else { 0 };
         let (lun, read_len) = (wire_lun(lun as u16), read_bytes as u32);
         let command = Command { lun, read_len, write_data: data, keeps_data: true, ..Command::new(cdb) };
@@ -174,9 +186,10 @@ impl Session {
     }
 
     /// Sends ABORT TASK. Returns true if the target says that the task is gone.
-    pub(super) async fn abort(&self, task: u32) -> bool {
+    pub(super) async fn abort(&self, lun: usize, task: u32) -> bool {
         const COMPLETE_OR_NO_SUCH_TASK: [u8; 2] = [0, 1];
-        let response = self.request(request::task_management(task | 1 << 30, tmf::ABORT_TASK, 0, task, task));
+        let response =
+            self.request(request::task_management(task | 1 << 30, tmf::ABORT_TASK, lun as u16, task, task));
         response.await.is_some_and(|pdu| COMPLETE_OR_NO_SUCH_TASK.contains(&pdu.header[2]))
     }
 
@@ -193,6 +206,15 @@ impl Session {
         if !self.has_ended() {
             self.request(request::ping(self.numbering.immediate_tag())).await;
         }
+    }
+
+    /// Sends a NOP-Out that takes a place in the command window, as libiscsi does.
+    pub(super) fn submit_ping(&self) -> Submitted {
+        const NOP_OUT_NOT_IMMEDIATE: u8 = 0;
+        let tag = self.numbering.cmd_sn.get();
+        let arrival = self.send(request::ping(tag).put(0, &[NOP_OUT_NOT_IMMEDIATE]));
+        self.numbering.cmd_sn.set(tag + 1);
+        Submitted { tag, arrival, response: self.expect(tag, Task::new(tag, Command::new(&[])), 0, arrival) }
     }
 
     /// Sends a PDU that is not a command. Returns its response, unless the session ends.
@@ -228,6 +250,7 @@ impl Session {
     pub(super) fn die(&self) {
         self.sim.note(|| format!("session {} ends", self.id));
         self.has_ended.set(true);
+        self.unblocked.notify_one();
         self.tasks.take();
     }
 
@@ -257,7 +280,15 @@ impl Session {
     fn send(&self, pdu: Pdu) -> Instant {
         assert!(!self.has_ended(), "a host must not use a session that it has given up");
         let pdu = pdu.numbered(self.numbering.cmd_sn.get(), self.exp_stat_sn.get());
-        let arrival = self.socket.send(pdu.encode().into());
+        let arrival = if pdu.data.len() > SEGMENT_BYTES {
+            // Large data is not copied. It consists of blocks, and so needs no padding.
+            const DATA_SEGMENT_LENGTH: usize = 4;
+            let header = pdu.clone().put_u32(DATA_SEGMENT_LENGTH, pdu.data.len() as u32).header;
+            self.socket.send(Bytes::copy_from_slice(&header));
+            self.socket.send(pdu.data.clone())
+        } else {
+            self.socket.send(pdu.encode().into())
+        };
         self.note("sends", &pdu, arrival - Instant::now());
         arrival
     }
@@ -270,7 +301,7 @@ impl Session {
 
     /// Sends one sequence of Data-Out PDUs, and returns when it will have arrived.
     fn send_data(&self, task: &Task, transfer_tag: u32, range: Range<usize>) -> Option<Instant> {
-        task.data_out(transfer_tag, range, SEGMENT_BYTES).map(|pdu| self.send(pdu)).last()
+        task.data_out(transfer_tag, range, self.terms.get().send_segment).map(|pdu| self.send(pdu)).last()
     }
 
     /// Handles the target's PDUs. Never returns, because dropping a dead host's socket would send a FIN.
@@ -305,7 +336,11 @@ impl Session {
     /// Handles a PDU that the target sent at `sent`.
     fn handle(self: &Rc<Self>, pdu: Pdu, sent: Instant) -> anyhow::Result<()> {
         self.note("gets", &pdu, sent.elapsed());
+        let was_closed = self.numbering.window() == 0;
         self.numbering.update(&pdu, self.sim.now() - sent.elapsed());
+        if was_closed && self.numbering.window() > 0 {
+            self.unblocked.notify_one();
+        }
         match pdu.header[0] {
             op::NOP_IN if pdu.is_ping() && self.initiator.answers_pings => {
                 self.send(request::ping_reply(&pdu));
@@ -339,7 +374,7 @@ impl Session {
         if self.initiator.acknowledges_early {
             self.exp_stat_sn.set(r2t.u32_at(field::STAT_SN).wrapping_add(1));
         }
-        task.handle_r2t(r2t, BURST_BYTES as u32)?;
+        task.handle_r2t(r2t, self.terms.get().max_burst as u32)?;
         let range = requested(r2t);
         ensure!(range.start == *sent_bytes, "R2T for offset {} after {sent_bytes} bytes", range.start);
         *sent_bytes = range.end;

@@ -23,7 +23,7 @@ use super::command::{Command, Op, status};
 use super::fabric::Fabric;
 use super::queue::{DEPTH, Queue};
 use super::{DISKS, sleep_ms};
-use crate::data_path::cluster::{DAEMONS, SHARDS, SUBSYSTEM, host_nqn, lu_id};
+use crate::data_path::cluster::{Cluster, DAEMONS, SHARDS, SUBSYSTEM, host_nqn, lu_id};
 use crate::sim::{lock, report};
 
 /// Longer than a run, so that the host need not send Keep Alive.
@@ -195,8 +195,8 @@ impl fmt::Display for Path {
 }
 
 /// Creates and enables a controller, adds its I/O queues to `queues`, and returns its ID.
-async fn connect_queues(
-    cluster: &Fabric,
+pub(super) async fn connect_queues(
+    cluster: &Cluster,
     host: usize,
     daemon: usize,
     admin: &Queue,

@@ -16,7 +16,7 @@ use crate::data_path::disk::BLOCK_BYTES;
 use crate::pauses::{self, Case, Io, SPARE};
 
 /// Linux resets the controller of a command that takes this long.
-const IO_TIMEOUT: Duration = Duration::from_secs(30);
+pub(super) const IO_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_DELAY_MS: u64 = 1000;
 
 struct Host {

@@ -108,7 +108,7 @@ impl Case {
     }
 
     /// Returns the disks that have the outage.
-    pub(super) fn affected(self) -> Range<usize> {
+    pub(crate) fn affected(self) -> Range<usize> {
         0..if self.luns == Luns::Several { DISKS } else { 1 }
     }
 }

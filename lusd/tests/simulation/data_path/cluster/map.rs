@@ -1,5 +1,6 @@
 //! The hosts' LUNs, access and limits, and the floating portal. Each daemon applies a change as its reconciler does.
 
+use std::ops::Range;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,6 +30,13 @@ pub(crate) enum Revocation {
     PortalRule,
 }
 
+/// The LUs that only one host has. Its LUNs count from 0. A namespace ID is the LU plus 1.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct OwnDisks {
+    pub(crate) is_nvme: bool,
+    pub(crate) lus: Range<usize>,
+}
+
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Map {
     epoch: Epoch,
@@ -36,6 +44,8 @@ pub(crate) struct Map {
     pub(crate) luns: Vec<usize>,
     /// The number of hosts.
     pub(crate) hosts: usize,
+    /// The disks of each host, with [`Protocol::Both`].
+    pub(crate) own_disks: Vec<OwnDisks>,
     /// Each with its host.
     pub(crate) revoked: Vec<(usize, Revocation)>,
     /// The host that has QoS limits.
@@ -104,13 +114,20 @@ impl Cluster {
 
     pub(super) fn publish_view(&self, index: usize) {
         let (daemon, map) = (&self.daemons[index], self.daemons[index].map.borrow());
-        let name = if self.protocol == Protocol::Nvme { SUBSYSTEM } else { TARGET };
+        let targets = match self.protocol {
+            Protocol::Iscsi => vec![(TARGET, self.target_view(index, &map))],
+            Protocol::Nvme => vec![(SUBSYSTEM, self.target_view(index, &map))],
+            Protocol::Both => vec![
+                (TARGET, self.view_of_own_disks(index, &map, false)),
+                (SUBSYSTEM, self.view_of_own_disks(index, &map, true)),
+            ],
+        };
         let floating = map.floating.map(|(holder, since)| FloatingPortal {
             portal: Portal { address: (FLOATING_IP, 3260).into(), group_tag: FLOATING_TAG },
             held_since: (holder == index).then_some(since),
         });
         daemon.tasks.publish(View {
-            targets: [(name.into(), self.target_view(index, &map))].into(),
+            targets: targets.into_iter().map(|(name, target)| (name.into(), target)).collect(),
             floating: floating.into_iter().collect(),
             group_tag: group_tag(index),
             up_from: key(index).up_from,
@@ -118,17 +135,34 @@ impl Cluster {
         });
     }
 
+    fn namespace(&self, lu: usize) -> NamespaceView {
+        NamespaceView { uuid: lu_id(lu).0.into_bytes(), ana_group: group_tag(self.lus[lu].owner.get()) }
+    }
+
+    fn view_of_own_disks(&self, index: usize, map: &Map, is_nvme: bool) -> TargetView {
+        let mut target =
+            TargetView { subsystem: is_nvme.then(SubsystemView::default), ..TargetView::default() };
+        for (host, own) in map.own_disks.iter().enumerate().filter(|(_, own)| own.is_nvme == is_nvme) {
+            let name = if is_nvme { host_nqn(host) } else { host_name(host) };
+            let number =
+                |lu: usize| Lun::new(if is_nvme { lu + 1 } else { lu - own.lus.start } as u16).unwrap();
+            if let Some(subsystem) = &mut target.subsystem {
+                subsystem.namespaces.extend(own.lus.clone().map(|lu| (number(lu), self.namespace(lu))));
+            }
+            let luns = own.lus.clone().map(|lu| (number(lu), self.daemons[index].units[lu].clone()));
+            target.host_luns.insert(name.clone(), luns.collect());
+            target.hosts.insert(name);
+        }
+        target
+    }
+
     fn target_view(&self, index: usize, map: &Map) -> TargetView {
         let (daemon, mut target) = (&self.daemons[index], TargetView::default());
         let (before, is_nvme) = (daemon.tasks.view(), self.protocol == Protocol::Nvme);
         let number = |lun| Lun::new(lun as u16 + u16::from(is_nvme)).unwrap();
         if is_nvme {
-            let namespace = |lu| NamespaceView {
-                uuid: lu_id(lu).0.into_bytes(),
-                ana_group: group_tag(self.lus[lu].owner.get()),
-            };
             let namespaces =
-                map.luns.iter().enumerate().map(|(lun, lu)| (number(lun), namespace(*lu))).collect();
+                map.luns.iter().enumerate().map(|(lun, lu)| (number(lun), self.namespace(*lu))).collect();
             target.subsystem = Some(SubsystemView { namespaces, has_copy: true, ..SubsystemView::default() });
         }
         for host in (0..map.hosts).filter(|host| !map.revoked.contains(&(*host, Revocation::HostRemoved))) {

@@ -87,7 +87,7 @@ impl Cluster {
             match self.protocol {
                 Protocol::Iscsi => daemon.block().note_change(),
                 // A namespace's ANA group is that of its owner.
-                Protocol::Nvme => self.publish_view(own),
+                Protocol::Nvme | Protocol::Both => self.publish_view(own),
             }
         }
     }

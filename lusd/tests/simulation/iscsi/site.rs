@@ -1,0 +1,191 @@
+//! The iSCSI hosts of [`crate::site`]: their pings, timeouts and retries. Each has one path.
+
+mod driver;
+
+use std::cell::Cell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::task::spawn_local;
+use tokio::time::{Instant, sleep, timeout};
+
+use self::driver::Driver;
+use super::pauses::{
+    ABORTED_COMMAND, BUSY, FAILURES, IN_TRANSITION, ONE_BUSY, ONE_FAILURE, QEMU_DELAYS_MS, RESET,
+    TASK_SET_FULL, WINDOWS_PATIENCE, WINDOWS_TIMEOUT,
+};
+use super::session::{Submitted, decode};
+use crate::data_path::log::End;
+use crate::pauses::{self, Io};
+use crate::site::{Kind, Machine};
+
+const PING_INTERVAL: Duration = Duration::from_secs(5);
+/// QEMU logs in again if this many pings are unanswered when the next one is due.
+const QEMU_PINGS: u32 = 3;
+const LINUX_PING_TIMEOUT: Duration = Duration::from_secs(3);
+/// Twice a timeout of 120 s, because Linux restarts the timer once while the session answers pings.
+const LINUX_ATTEMPT: Duration = Duration::from_secs(240);
+const ABORT_TIMEOUT: Duration = Duration::from_secs(15);
+const NO_TIMEOUT: Duration = Duration::from_secs(86_400);
+const RETRY_DELAY: Duration = Duration::from_millis(250);
+
+pub(crate) struct Host {
+    machine: Rc<Machine>,
+    driver: Rc<Driver>,
+}
+
+impl Host {
+    pub(crate) fn start(machine: Rc<Machine>) -> Self {
+        let driver = Rc::new(Driver::new(machine.clone()));
+        spawn_local(driver.clone().run());
+        match machine.plan.kind {
+            Kind::Qemu => drop(spawn_local(ping_like_qemu(driver.clone()))),
+            Kind::Windows => {}
+            _ => drop(spawn_local(ping_like_linux(driver.clone()))),
+        }
+        Self { machine, driver }
+    }
+
+    /// Sends a command once. After a timeout, aborts it if `may_abort` is set, and otherwise resets its LU.
+    async fn attempt(&self, io: Io, ticket: u64, may_abort: bool) -> End {
+        let (driver, kind) = (&self.driver, self.machine.plan.kind);
+        let (session, Submitted { tag, mut response, .. }) =
+            driver.send(ticket, Some(io)).await.expect("only pings are dropped");
+        let limit = match kind {
+            Kind::Linux => LINUX_ATTEMPT,
+            Kind::Windows => WINDOWS_TIMEOUT,
+            _ => NO_TIMEOUT,
+        };
+        let abort = async || {
+            self.machine.count("aborts");
+            !session.has_ended()
+                && timeout(ABORT_TIMEOUT, session.abort(driver.lun(io), tag)).await == Ok(true)
+        };
+        let end = match timeout(limit, &mut response).await {
+            Ok(Ok(response)) => decode(response),
+            Ok(Err(_)) if session.has_ended() => End::SessionLost,
+            Ok(Err(_)) => End::Silent,
+            Err(_) => {
+                if may_abort && abort().await {
+                    session.forget(tag);
+                } else {
+                    driver.request_reset(io, tag);
+                }
+                let _ = response.await;
+                End::Silent
+            }
+        };
+        let is_refused = matches!(end, End::Failed(BUSY | TASK_SET_FULL, _));
+        driver.finish(io, tag, is_refused && kind != Kind::Qemu);
+        if !end.is_good() {
+            self.machine.count(name(&end));
+        }
+        end
+    }
+
+    /// libiscsi repeats its commands after a login, in their order and at no cost. QEMU counts each status, also the
+    /// unit attention of the new session.
+    async fn execute_like_qemu(&self, io: Io) -> Result<Bytes, String> {
+        let (mut ticket, mut counted) = (self.driver.ticket(), Vec::new());
+        loop {
+            let end = self.attempt(io, ticket, false).await;
+            match (&end, QEMU_DELAYS_MS.get(counted.len())) {
+                (End::Good(data), _) => return Ok(data.clone()),
+                (End::SessionLost, _) => continue,
+                (End::UnitAttention(..), Some(_)) => {}
+                (End::Failed(BUSY | TASK_SET_FULL, _), Some(mean)) => {
+                    sleep(self.machine.site.cluster.sim.ms(0..=2 * mean)).await
+                }
+                _ => return Err(format!("{end:?} after {}", counted.join(", "))),
+            }
+            counted.push(name(&end));
+            self.machine.observe("retries used", counted.len());
+            ticket = self.driver.ticket();
+        }
+    }
+
+    async fn execute_like_kernel(&self, io: Io) -> Result<Bytes, String> {
+        let is_windows = self.machine.plan.kind == Kind::Windows;
+        let limit = if is_windows { FAILURES } else { FAILURES + ONE_FAILURE };
+        let (ticket, mut issued, mut failures, mut may_abort) =
+            (self.driver.ticket(), Instant::now(), 0, !is_windows);
+        loop {
+            let end = self.attempt(io, ticket, may_abort).await;
+            may_abort &= end != End::Silent;
+            failures += match end {
+                End::Good(data) => return Ok(data),
+                End::UnitAttention(RESET, _) => continue,
+                End::Failed(BUSY, _) if is_windows => ONE_BUSY,
+                End::Failed(BUSY | TASK_SET_FULL, _) | End::Failed(_, IN_TRANSITION) => 0,
+                End::Silent
+                | End::SessionLost
+                | End::UnitAttention(..)
+                | End::TaskAborted
+                | End::Failed(_, [ABORTED_COMMAND, ..]) => ONE_FAILURE,
+                _ => limit,
+            };
+            if failures >= limit {
+                let has_timed_out = is_windows && end == End::Silent && issued.elapsed() >= WINDOWS_PATIENCE;
+                if !has_timed_out || !self.machine.site.plan.hangs(io.lu) {
+                    return Err(format!("{end:?}"));
+                }
+                // A disk that only waits gives the same error. The application repeats the command.
+                self.machine.count("inevitable timeouts");
+                (failures, issued) = (0, Instant::now());
+            }
+            sleep(RETRY_DELAY).await;
+        }
+    }
+}
+
+impl pauses::Host for Host {
+    async fn execute(&self, io: Io) -> Result<Bytes, String> {
+        match self.machine.plan.kind {
+            Kind::Qemu => self.execute_like_qemu(io).await,
+            _ => self.execute_like_kernel(io).await,
+        }
+    }
+}
+
+fn name(end: &End) -> &'static str {
+    match end {
+        End::Failed(BUSY, _) => "BUSY",
+        End::Failed(TASK_SET_FULL, _) => "TASK SET FULL",
+        End::UnitAttention(..) => "UNIT ATTENTION",
+        End::Silent => "timed out",
+        End::SessionLost => "lost with a session",
+        _ => "other statuses",
+    }
+}
+
+/// QEMU's pings queue behind its commands, so a full window makes it log in again every 20 s.
+async fn ping_like_qemu(driver: Rc<Driver>) {
+    let unanswered = Rc::new(Cell::new(0));
+    loop {
+        sleep(PING_INTERVAL).await;
+        let Some(session) = driver.session() else { continue };
+        if unanswered.replace(unanswered.get() + 1) >= QEMU_PINGS {
+            session.close();
+            continue;
+        }
+        let (driver, unanswered) = (driver.clone(), unanswered.clone());
+        spawn_local(async move {
+            if let Some((_, ping)) = driver.send(driver.ticket(), None).await {
+                let _ = ping.response.await;
+            }
+            unanswered.set(0);
+        });
+    }
+}
+
+async fn ping_like_linux(driver: Rc<Driver>) {
+    loop {
+        sleep(PING_INTERVAL).await;
+        let Some(session) = driver.session() else { continue };
+        let heard = session.last_status.get();
+        if timeout(LINUX_PING_TIMEOUT, session.ping()).await.is_err() && session.last_status.get() == heard {
+            session.close();
+        }
+    }
+}

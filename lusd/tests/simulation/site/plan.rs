@@ -1,0 +1,160 @@
+//! The hosts, the disks and the outage that a seed selects.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use crate::data_path::cluster::DAEMONS;
+use crate::sim::Sim;
+
+const HOSTS: usize = 200;
+pub(super) const POOLS: usize = 3;
+/// The hosts of a crowded site that are not part of the crowd.
+const BYSTANDERS: usize = 20;
+/// The hosts log in and work before the outage begins at this time.
+pub(super) const BEGIN: Duration = Duration::from_secs(15);
+/// This many consecutive seeds have every [`Case`].
+pub(super) const CASES: u64 = 12;
+
+/// A host's initiator.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Kind {
+    Qemu,
+    /// With a command timeout of 120 s.
+    Linux,
+    LinuxWithoutTimeout,
+    Windows,
+    LinuxOverNvme,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Layout {
+    /// Hosts of all kinds, and their disks, are spread over all daemons and pools.
+    Mixed,
+    /// Nearly all hosts are busy QEMUs in the first pool. All hosts use one daemon, which owns all disks.
+    CrowdAtOwner,
+    /// The same, but all hosts use one forwarder.
+    CrowdAtForwarder,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Case {
+    layout: Layout,
+    /// Whether idle hosts begin their bursts all at once, or one after the other.
+    is_simultaneous: bool,
+    hung_pools: usize,
+    pub(super) length: Duration,
+}
+
+impl Case {
+    pub(super) fn new(seed: u64, length: Duration) -> Self {
+        let layout = [Layout::Mixed, Layout::CrowdAtOwner, Layout::CrowdAtForwarder][(seed % 3) as usize];
+        Self {
+            layout,
+            is_simultaneous: seed % 2 == 1,
+            hung_pools: if seed % 4 < 2 { 1 } else { POOLS },
+            length,
+        }
+    }
+}
+
+/// Commands that a host issues at once, for each of its disks.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Burst {
+    pub(super) at: Duration,
+    pub(super) depth: usize,
+    pub(super) bytes: usize,
+    pub(super) is_read: bool,
+    /// The host has also had such a burst before the outage, and may have kept credit from it.
+    pub(super) is_repeated: bool,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct HostPlan {
+    pub(crate) index: usize,
+    pub(crate) kind: Kind,
+    /// The daemon at which the host logs in.
+    pub(crate) daemon: usize,
+    pub(crate) lus: Range<usize>,
+    pub(super) boot: Duration,
+    /// `None` for a quiet host.
+    pub(super) burst: Option<Burst>,
+}
+
+pub(crate) struct Plan {
+    pub(super) case: Case,
+    pub(super) hosts: Vec<HostPlan>,
+    /// The owner of each LU.
+    pub(super) owners: Vec<usize>,
+    /// The pool of each LU.
+    pub(super) pools: Vec<usize>,
+}
+
+fn pick<T: Copy>(sim: &Sim, values: &[T]) -> T {
+    values[sim.index(values.len())]
+}
+
+impl Plan {
+    pub(super) fn draw(sim: &Sim, case: Case) -> Self {
+        let mut plan = Self { case, hosts: Vec::new(), owners: Vec::new(), pools: Vec::new() };
+        (0..HOSTS).for_each(|index| plan.add_host(sim, index));
+        plan
+    }
+
+    /// Returns true if an LU's pool has the outage.
+    pub(crate) fn hangs(&self, lu: usize) -> bool {
+        self.pools[lu] < self.case.hung_pools
+    }
+
+    pub(super) fn end(&self) -> Duration {
+        BEGIN + self.case.length
+    }
+
+    fn add_host(&mut self, sim: &Sim, index: usize) {
+        const OTHERS: [Kind; 4] =
+            [Kind::Linux, Kind::LinuxWithoutTimeout, Kind::Windows, Kind::LinuxOverNvme];
+        let layout = self.case.layout;
+        let is_in_crowd = layout != Layout::Mixed && index >= BYSTANDERS;
+        let kind = OTHERS.get(index % 10).copied().filter(|_| !is_in_crowd).unwrap_or(Kind::Qemu);
+        let daemon = match layout {
+            Layout::Mixed => sim.index(DAEMONS),
+            Layout::CrowdAtOwner => 0,
+            Layout::CrowdAtForwarder => 1,
+        };
+        let luns = if kind == Kind::Qemu { 1 } else { pick(sim, &[1, 2, 3]) };
+        let lus = self.owners.len()..self.owners.len() + luns;
+        for _ in lus.clone() {
+            self.owners.push(if layout == Layout::Mixed { sim.index(DAEMONS) } else { 0 });
+            self.pools.push(if is_in_crowd { 0 } else { pick(sim, &[0, 0, 1, 2]) });
+        }
+        let depth = match kind {
+            Kind::Qemu if is_in_crowd && sim.chance(800) => 128,
+            Kind::Qemu => pick(sim, &[2, 4, 16, 32, 128, 128]),
+            Kind::LinuxOverNvme if luns == 1 => 128,
+            _ => 32,
+        };
+        let kib = match kind {
+            Kind::Qemu if is_in_crowd => pick(sim, &[256, 512]),
+            Kind::Windows => pick(sim, &[64, 256]),
+            Kind::LinuxOverNvme => pick(sim, &[16, 128, 512]),
+            _ => pick(sim, &[4, 64, 256, 512, 1024]),
+        };
+        let at = if sim.chance(200) {
+            // This host is busy when the outage begins.
+            BEGIN - sim.ms(0..=10)
+        } else if self.case.is_simultaneous {
+            BEGIN + Duration::from_secs(10) + sim.ms(0..=100)
+        } else {
+            BEGIN + sim.ms(0..=self.case.length.as_millis() as u64 / 2)
+        };
+        let (is_read, is_repeated) = (!is_in_crowd && sim.chance(200), sim.chance(200));
+        let burst = (is_in_crowd || sim.chance(650)).then_some(Burst {
+            at,
+            depth,
+            bytes: kib << 10,
+            is_read,
+            is_repeated,
+        });
+        let boot = if kind == Kind::Qemu && !is_repeated && sim.chance(100) { at } else { sim.ms(0..=5000) };
+        self.hosts.push(HostPlan { index, kind, daemon, lus, boot, burst });
+    }
+}
