@@ -108,7 +108,7 @@ SLOW_TESTS = (
     "crashes::search_finds_",
     "crashes::suspended_lu_is_retried",
     "forwarding::memory::full_queues_for_a_disk_without_an_owner",
-    "site::tests::large_site",
+    "site::tests::",
     "tests::properties::apply_is_idempotent",
     "tests::properties::lun_in_both_specs",
     "tests::same_seed_produces_the_same_trace",

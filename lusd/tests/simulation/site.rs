@@ -10,7 +10,7 @@ mod plan;
 mod summary;
 mod tests;
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -41,6 +41,8 @@ const AFTERMATH: Duration = Duration::from_secs(20);
 pub(crate) struct Site {
     pub(crate) cluster: Rc<Cluster>,
     pub(crate) plan: Plan,
+    /// Once this is set, no host logs in again.
+    pub(crate) has_ended: Cell<bool>,
     summary: RefCell<Summary>,
 }
 
@@ -63,7 +65,7 @@ impl Site {
             .iter()
             .map(|host| OwnDisks { is_nvme: host.kind == Kind::LinuxOverNvme, lus: host.lus.clone() });
         cluster.change_map(0, |map| map.own_disks = own_disks.collect()).await;
-        Rc::new(Self { cluster, plan, summary: RefCell::default() })
+        Rc::new(Self { cluster, plan, has_ended: Cell::new(false), summary: RefCell::default() })
     }
 
     fn now(&self) -> Duration {
@@ -123,9 +125,8 @@ impl Site {
     }
 }
 
-/// Returns the summary of a run with an outage of `length`: as an error if the run has had a violation.
-fn run(seed: u64, length: Duration) -> Result<String, String> {
-    let case = Case::new(seed, length);
+/// Returns the summary of a run: as an error if the run has had a violation.
+fn run(seed: u64, case: Case) -> Result<String, String> {
     let (result, _) = simulate(seed, false, async |sim| {
         let site = Site::start(sim.clone(), case).await;
         // A `LocalSet` polls its main future in every turn, so this check needs no timer.
@@ -139,11 +140,14 @@ fn run(seed: u64, length: Duration) -> Result<String, String> {
             ended = spawn_local(site.clone().work()) => ended.unwrap(),
         }
         let summary = format!(
-            "qa/simulate --site --seed {seed}: {case:?}\n  the outage begins at {BEGIN:?}, and the run ends at {:?}\n{}",
+            "seed {seed}: {case:?}\n  the outage begins at {BEGIN:?}, and the run ends at {:?}\n{}",
             sim.now(),
             site.summary.borrow().render(&site.cluster)
         );
-        match sim.violation() {
+        let violation = sim.violation();
+        site.has_ended.set(true);
+        site.cluster.shut_down().await;
+        match violation {
             Some(violation) => Err(format!("{summary}\n  FAILED: {violation}")),
             None => Ok(summary),
         }

@@ -7,6 +7,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use tokio::sync::Mutex;
 use tokio::task::spawn_local;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -33,6 +34,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 pub(crate) struct Host {
     machine: Rc<Machine>,
     driver: Rc<Driver>,
+    /// Linux aborts one command at a time.
+    aborting: Mutex<()>,
 }
 
 impl Host {
@@ -44,7 +47,7 @@ impl Host {
             Kind::Windows => {}
             _ => drop(spawn_local(ping_like_linux(driver.clone()))),
         }
-        Self { machine, driver }
+        Self { machine, driver, aborting: Mutex::default() }
     }
 
     /// Sends a command once. After a timeout, aborts it if `may_abort` is set, and otherwise resets its LU.
@@ -58,6 +61,7 @@ impl Host {
             _ => NO_TIMEOUT,
         };
         let abort = async || {
+            let _turn = self.aborting.lock().await;
             self.machine.count("aborts");
             !session.has_ended()
                 && timeout(ABORT_TIMEOUT, session.abort(driver.lun(io), tag)).await == Ok(true)

@@ -36,7 +36,7 @@ pub(crate) struct Machine {
     pub(crate) site: Rc<Site>,
     pub(crate) plan: HostPlan,
     /// True while the host's error recovery holds all commands back, as it would on any disk that waits.
-    pub(crate) is_stopped: Cell<bool>,
+    is_stopped: Cell<bool>,
     /// The end of the latest such pause.
     resumed: Cell<Duration>,
     /// The newest number that was written to each LU and slot.
@@ -64,9 +64,11 @@ impl Machine {
         self.site.summary.borrow_mut().observe(self.plan.kind, name, value);
     }
 
-    /// Excludes the time until now from the latency of the host's commands.
-    pub(crate) fn note_own_pause(&self) {
-        self.resumed.set(self.site.now());
+    /// Begins or ends a pause that does not count towards the latency of the host's commands.
+    pub(crate) fn set_stopped(&self, is_stopped: bool) {
+        if self.is_stopped.replace(is_stopped) {
+            self.resumed.set(self.site.now());
+        }
     }
 
     async fn work(self: &Rc<Self>, host: impl Host + 'static) {

@@ -12,8 +12,6 @@ pub(super) const POOLS: usize = 3;
 const BYSTANDERS: usize = 20;
 /// The hosts log in and work before the outage begins at this time.
 pub(super) const BEGIN: Duration = Duration::from_secs(15);
-/// This many consecutive seeds have every [`Case`].
-pub(super) const CASES: u64 = 12;
 
 /// A host's initiator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -38,6 +36,7 @@ enum Layout {
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Case {
+    hosts: usize,
     layout: Layout,
     /// Whether idle hosts begin their bursts all at once, or one after the other.
     is_simultaneous: bool,
@@ -46,14 +45,20 @@ pub(super) struct Case {
 }
 
 impl Case {
+    /// Twelve consecutive seeds give every combination.
     pub(super) fn new(seed: u64, length: Duration) -> Self {
         let layout = [Layout::Mixed, Layout::CrowdAtOwner, Layout::CrowdAtForwarder][(seed % 3) as usize];
         Self {
+            hosts: HOSTS,
             layout,
             is_simultaneous: seed % 2 == 1,
             hung_pools: if seed % 4 < 2 { 1 } else { POOLS },
             length,
         }
+    }
+
+    pub(super) fn with_hosts(self, hosts: usize) -> Self {
+        Self { hosts, ..self }
     }
 }
 
@@ -96,7 +101,7 @@ fn pick<T: Copy>(sim: &Sim, values: &[T]) -> T {
 impl Plan {
     pub(super) fn draw(sim: &Sim, case: Case) -> Self {
         let mut plan = Self { case, hosts: Vec::new(), owners: Vec::new(), pools: Vec::new() };
-        (0..HOSTS).for_each(|index| plan.add_host(sim, index));
+        (0..case.hosts).for_each(|index| plan.add_host(sim, index));
         plan
     }
 

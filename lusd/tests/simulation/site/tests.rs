@@ -1,35 +1,51 @@
-//! The seeds run one after the other, because the daemons of each one fill gigabytes of buffers.
+//! Without optimization, 200 hosts take minutes for a long outage. So the quick tests shorten the outage or the list of hosts.
 
-use std::ops::Range;
 use std::time::Duration;
 
-use super::plan::CASES;
+use super::plan::Case;
 use crate::tests::env_number;
 
-fn check(seeds: Range<u64>) {
-    let length = Duration::from_secs(env_number("LUS_SIM_SITE_SECONDS").unwrap_or(600));
-    let fails = |seed: &u64| {
-        let result = super::run(*seed, length);
-        let (Ok(summary) | Err(summary)) = &result;
-        eprintln!("{summary}");
-        result.is_err()
-    };
-    let failed = Vec::from_iter(seeds.filter(fails));
-    assert!(failed.is_empty(), "the seeds {failed:?} have failed");
+const LONG_OUTAGE: Duration = Duration::from_secs(600);
+
+/// Prints the summary of a run, and returns it if the run has passed.
+fn run(seed: u64, case: Case) -> Option<String> {
+    let result = super::run(seed, case);
+    let (Ok(summary) | Err(summary)) = &result;
+    eprintln!("{summary}");
+    result.ok()
 }
 
-/// Runs `LUS_SIM_SITE_SEEDS` seeds from `LUS_SIM_SEED` on.
+/// The outage lasts until each guest with a full window has logged in again.
 #[test]
-fn large_site_only_pauses_in_a_long_outage() {
-    let first = env_number("LUS_SIM_SEED").unwrap_or(0);
-    check(first..first + env_number("LUS_SIM_SITE_SEEDS").unwrap_or(1));
+fn crowd_of_busy_guests_only_pauses_in_a_short_outage() {
+    run(1, Case::new(1, Duration::from_secs(35))).expect("no violation");
+}
+
+#[test]
+fn small_site_only_pauses_in_a_long_outage() {
+    let summary = run(0, Case::new(0, LONG_OUTAGE).with_hosts(12)).expect("no violation");
+    for event in ["aborts", "resets", "inevitable timeouts", "lost with a session"] {
+        assert!(
+            summary.contains(event),
+            "the summary lacks '{event}', so the run misses a part of the hosts' recovery"
+        );
+    }
 }
 
 mod exhaustive {
     use super::*;
 
+    /// Runs `LUS_SIM_SITE_SEEDS` seeds one after the other, because each fills gigabytes of buffers. The default ones have
+    /// each layout with one hung pool, and two layouts with all.
     #[test]
-    fn every_large_site_only_pauses_in_a_long_outage() {
-        check(1..CASES);
+    fn large_site_only_pauses_in_a_long_outage() {
+        let first = env_number("LUS_SIM_SEED").unwrap_or(0);
+        let seeds = first..first + env_number("LUS_SIM_SITE_SEEDS").unwrap_or(6);
+        let length = env_number("LUS_SIM_SITE_SECONDS").map_or(LONG_OUTAGE, Duration::from_secs);
+        let failed = Vec::from_iter(seeds.filter(|seed| run(*seed, Case::new(*seed, length)).is_none()));
+        assert!(
+            failed.is_empty(),
+            "the seeds {failed:?} have failed; qa/simulate --site --seed SEED repeats one"
+        );
     }
 }

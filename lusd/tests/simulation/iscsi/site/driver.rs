@@ -110,7 +110,7 @@ impl Driver {
     }
 
     pub(super) async fn run(self: Rc<Self>) {
-        for login in 0.. {
+        for login in (0..).take_while(|_| !self.machine.site.has_ended.get()) {
             let Some(session) = self.log_in(login).await else {
                 sleep(LOGIN_RETRY_DELAY).await;
                 continue;
@@ -142,17 +142,14 @@ impl Driver {
     }
 
     async fn serve(&self, session: &Rc<Session>) {
-        let mut is_stopped = false;
         while !session.has_ended() {
-            if is_stopped {
-                self.machine.note_own_pause();
-            }
             let failed = self.luns.iter().position(|lun| !lun.borrow().timed_out.is_empty());
             // Before a reset, Linux stops the whole session until each command has ended or timed out.
             let is_active = |lun: &RefCell<Lun>| lun.borrow().in_flight.len() > lun.borrow().timed_out.len();
-            is_stopped = failed.is_some()
+            let is_stopped = failed.is_some()
                 && self.machine.plan.kind != Kind::Windows
                 && self.luns.iter().any(is_active);
+            self.machine.set_stopped(is_stopped);
             match failed {
                 Some(_) if is_stopped => {}
                 Some(lun) => {
@@ -161,7 +158,6 @@ impl Driver {
                 }
                 None => self.dispatch(session),
             }
-            self.machine.is_stopped.set(is_stopped);
             tokio::select! {
                 biased;
                 () = self.changed.notified() => {}
