@@ -72,6 +72,10 @@ impl Site {
         self.cluster.sim.now()
     }
 
+    pub(crate) fn outage_left(&self) -> Duration {
+        self.plan.end().saturating_sub(self.now())
+    }
+
     async fn sleep_until(&self, time: Duration) {
         sleep(time.saturating_sub(self.now())).await;
     }

@@ -70,6 +70,7 @@ struct Host {
     timed_out: Cell<u64>,
     /// The disks that have the outage.
     affected: Range<usize>,
+    outage: Duration,
 }
 
 impl Host {
@@ -85,6 +86,7 @@ impl Host {
             last_session: Cell::new(0),
             timed_out: Cell::new(0),
             affected: case.affected(),
+            outage: case.length,
             paths,
         }
     }
@@ -182,7 +184,7 @@ impl Host {
 
 impl pauses::Host for Host {
     async fn execute(&self, io: Io) -> Result<Bytes, String> {
-        let (sim, mut failures, mut issued) = (&self.cluster.sim, 0, Instant::now());
+        let (sim, mut failures) = (&self.cluster.sim, 0);
         loop {
             let (path, session) = self.usable_path().await?;
             let end = self.send(&session, io).await;
@@ -209,12 +211,12 @@ impl pauses::Host for Host {
             let is_inevitable = self.kind == Kind::Windows
                 && end == End::Silent
                 && self.affected.contains(&io.lu)
-                && issued.elapsed() >= WINDOWS_PATIENCE;
+                && self.outage >= WINDOWS_PATIENCE;
             if delay_ms.is_none() && is_inevitable {
                 sim.note(|| {
                     format!("{io:?} fails as on any disk that waits, and the application repeats it")
                 });
-                (failures, issued) = (0, Instant::now());
+                failures = 0;
                 continue;
             }
             sleep(Duration::from_millis(delay_ms.ok_or_else(|| format!("{end:?}"))?)).await;

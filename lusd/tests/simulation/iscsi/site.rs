@@ -130,7 +130,8 @@ impl Host {
                 _ => limit,
             };
             if failures >= limit {
-                let has_timed_out = is_windows && end == End::Silent && issued.elapsed() >= WINDOWS_PATIENCE;
+                let wait = issued.elapsed() + self.machine.site.outage_left();
+                let has_timed_out = is_windows && end == End::Silent && wait >= WINDOWS_PATIENCE;
                 if !has_timed_out || !self.machine.site.plan.hangs(io.lu) {
                     return Err(format!("{end:?}"));
                 }

@@ -61,7 +61,7 @@ pub(super) enum Depth {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Case {
     pub(super) outage: Outage,
-    pub(super) length: Duration,
+    pub(crate) length: Duration,
     pub(super) meanwhile: Meanwhile,
     pub(crate) host: Kind,
     is_forwarded: bool,
