@@ -73,7 +73,7 @@ With `up --nodes`, the first host also runs mon.a and osd.0, the second mon.b an
 """
 
 # What the demo says at its start.
-DEMO_TIME = "usually takes about 6 min on two cores, most of it to compile; --installed and --archive FILE compile nothing"
+DEMO_TIME = "usually takes about 8 min on two cores, most of it to compile; --installed and --archive FILE compile nothing"
 DEMO_TIME_BUILT = "usually takes less than 2 min, because LUS is already built"
 
 STATUS_EXIT = "Exits with 0 if everything runs, 3 if something does not, 2 if there is no cluster."
