@@ -184,7 +184,7 @@ impl Host {
 
 impl pauses::Host for Host {
     async fn execute(&self, io: Io) -> Result<Bytes, String> {
-        let (sim, mut failures) = (&self.cluster.sim, 0);
+        let (sim, mut failures, mut has_timed_out) = (&self.cluster.sim, 0, false);
         loop {
             let (path, session) = self.usable_path().await?;
             let end = self.send(&session, io).await;
@@ -208,8 +208,11 @@ impl pauses::Host for Host {
                 }
                 Reaction::Fail => None,
             };
+            has_timed_out |= end == End::Silent;
+            // The unit attention of a new owner can take the last attempt that the timeouts have left.
             let is_inevitable = self.kind == Kind::Windows
-                && end == End::Silent
+                && has_timed_out
+                && matches!(end, End::Silent | End::UnitAttention(..))
                 && self.affected.contains(&io.lu)
                 && self.outage >= WINDOWS_PATIENCE;
             if delay_ms.is_none() && is_inevitable {
