@@ -160,8 +160,9 @@ impl Tasks {
         }
         // A disk that gets no buffer has no I/O that could show that it hangs.
         let is_starved = |task: &Task| cx.memory.of(task.unit.data_pool()).usage().starves(task.missing);
+        let has_buffer = |(other, _): &(Task, State)| other.is_for(&task.unit) && other.missing == 0;
         let disk = match self.known_state(task, cx) {
-            Disk::Ready if is_starved(task) => Disk::Stalled,
+            Disk::Ready if is_starved(task) && !self.table.iter().any(has_buffer) => Disk::Stalled,
             known if task.plan.is_some() => known,
             // Only the age of its commands shows what happens to a disk at its owner.
             known => match self.examine_queue(task, known, cx) {
