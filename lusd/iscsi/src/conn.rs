@@ -134,8 +134,10 @@ pub struct Connection {
     login: Option<Box<Login>>,
     session_type: SessionType,
     params: Params,
-    /// The largest write that [`Connection::accept_whole`] takes.
+    /// The largest write whose data may all be immediate.
     whole_bytes_max: u32,
+    /// The argument of [`Connection::limit_first_burst`].
+    first_burst_limit: Option<u32>,
     cid: u16,
     session: Session,
     tsih: u16,
@@ -185,6 +187,7 @@ impl Connection {
             session_type: SessionType::Normal,
             params: Params::default(),
             whole_bytes_max: 0,
+            first_burst_limit: None,
             cid: 0,
             session: Session::new(&config),
             tsih: 0,

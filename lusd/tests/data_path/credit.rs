@@ -76,6 +76,18 @@ fn credit_returns_at_the_end_of_a_session_although_its_orphans_remain() {
     hanging.end();
 }
 
+/// VirtualBox does this after it has logged in again.
+#[test]
+fn write_that_is_repeated_with_the_first_burst_of_an_earlier_session_succeeds() {
+    let (gateway, _) = Gateway::with_ram(limits().with(|limits| limits.buffers.total = 8 << 20), 1);
+    let (mut host, burst) = log_in(&gateway, 0, "");
+    assert_eq!(burst, 16 * KIB);
+    for len in [32 * KIB, 256 * KIB] {
+        host.run(&Command::write(0, &pattern(len as u32, len)).all_immediate()).good();
+        assert!(host.run(&Command::read(0, (len / 512) as u16)).good().data == pattern(len as u32, len));
+    }
+}
+
 #[test]
 fn every_session_gets_the_configured_first_burst_if_no_memory_is_reserved() {
     let (gateway, _) = Gateway::with_ram(limits().with(|limits| limits.buffers.reserves_credit = false), 1);

@@ -69,9 +69,10 @@ impl Connection {
         };
         let unexpected_unsolicited =
             immediate > 0 && !params.immediate_data || !task.is_final && params.initial_r2t;
+        let is_whole = task.is_final && immediate == expected && immediate <= self.whole_bytes_max;
         if unexpected_unsolicited {
             transfer.fail(DataOutFailure::UnexpectedUnsolicitedData);
-        } else if immediate > expected.min(params.first_burst_length) {
+        } else if immediate > expected.min(params.first_burst_length) && !is_whole {
             transfer.fail(DataOutFailure::IncorrectAmountOfData);
         } else if immediate > 0 {
             self.sink = Sink::Task(tag, immediate.min(transfer.want));

@@ -20,6 +20,7 @@ impl Connection {
     pub fn limit_first_burst(&mut self, bytes: u32) {
         if let Some(login) = &mut self.login {
             login.limit_first_burst(bytes);
+            self.first_burst_limit = Some(bytes);
         }
     }
 
@@ -150,8 +151,12 @@ impl Connection {
                 negotiation.reset();
                 self.text.negotiation = Some(Box::new(negotiation));
                 self.phase = Phase::FullFeature;
-                self.whole_bytes_max =
-                    if self.params.immediate_data { self.params.first_burst_length } else { 0 };
+                self.whole_bytes_max = match self.params.first_burst_length {
+                    _ if !self.params.immediate_data => 0,
+                    // VirtualBox has no R2T, and repeats the writes of its previous session at their old size.
+                    bytes if self.first_burst_limit == Some(bytes) => self.config.first_burst_length,
+                    bytes => bytes,
+                };
                 self.timers.logged_in(self.now, &self.config, self.session_type);
                 self.events.push_back(Event::LoggedIn(info));
             }
