@@ -108,6 +108,12 @@ const DAEMON: &[Metric] = &[
     ),
     row("data_memory_bytes", Kind::Gauge, "mem", "I/O buffer memory in use"),
     row("data_memory_limit_bytes", Kind::Gauge, "", "Limit on I/O buffer memory (lus_data_memory)"),
+    row(
+        "data_memory_reserved_bytes",
+        Kind::Gauge,
+        "",
+        "Part of lus_data_memory that is kept for the first bursts of iSCSI hosts",
+    ),
     row("heap_bytes", Kind::Gauge, "", "Heap memory in use, including librbd's"),
     row(
         "forwarded_commands_total",
@@ -355,6 +361,7 @@ impl DaemonState {
             logins_rejected,
             service.tasks.memory.used() as u64,
             service.tasks.buffers.total as u64,
+            service.tasks.memory.reserved() as u64,
             lusd_ceph::heap_bytes().unwrap_or(0) as u64,
             service.block.stats.forwarded(),
             service.block.stats.moves(),

@@ -52,6 +52,7 @@ tests:
       # A disk's first error. Daemons export these counters at 0, so that the alert sees the first increase.
       - {series: 'ceph_lus_bdev_errors_total{instance="a",bdev_name="rbd/b",sense="data_protect"}', values: "0x26 1x4"}
       - {series: 'ceph_lus_data_memory_bytes{instance="a"}', values: "38x30"}
+      - {series: 'ceph_lus_data_memory_reserved_bytes{instance="a"}', values: "50x30"}
       - {series: 'ceph_lus_data_memory_limit_bytes{instance="a"}', values: "100x30"}
       - {series: 'ceph_lus_logins_failed_total{instance="a"}', values: "0+5x30"}
     promql_expr_test:

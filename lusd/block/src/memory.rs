@@ -116,6 +116,11 @@ impl DataMemory {
         self.used.load(SeqCst) + self.credit.used()
     }
 
+    /// Returns the number of bytes that are kept for credit.
+    pub fn reserved(&self) -> usize {
+        self.credit.limit
+    }
+
     fn pool(&self, pool: PoolId) -> Arc<PoolMemory> {
         let mut pools = self.pools.lock();
         pools.entry(pool).or_default().clone()

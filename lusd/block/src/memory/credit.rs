@@ -13,7 +13,7 @@ use crate::admission::credit::Credit;
 #[derive(Debug, Default)]
 pub(super) struct CreditMemory {
     /// With 0, sessions get all the credit that is configured, and no memory for it.
-    limit: usize,
+    pub(super) limit: usize,
     /// The credit of all sessions. It can exceed the limit, because each session gets a minimum.
     promised: Mutex<usize>,
     used: AtomicUsize,

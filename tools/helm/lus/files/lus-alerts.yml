@@ -90,13 +90,13 @@ groups:
           description: "The host loses access to its disks if that path fails. Log it in to the other daemons' portals, and use multipath. Or use a floating portal."
 
       - alert: LUSMemoryShort
-        # Buffers have half of the limit, and the large commands of one pool wait at three quarters of that.
-        expr: ceph_lus_data_memory_bytes / ceph_lus_data_memory_limit_bytes > 0.35
+        # Large commands wait at about three quarters of the unreserved memory. Daemons before 0.10 reserve none.
+        expr: ceph_lus_data_memory_bytes / (ceph_lus_data_memory_limit_bytes - ceph_lus_data_memory_reserved_bytes or ceph_lus_data_memory_limit_bytes) > 0.7
         for: 5m
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its data memory"
+          summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its unreserved data memory"
           description: "Commands wait for data memory. Raise lus_data_memory, or look for a slow pool."
 
       - alert: LUSLoginsFail
