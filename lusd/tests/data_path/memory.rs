@@ -110,7 +110,8 @@ fn total_buffer_memory_of_all_sessions_stays_within_the_limit_plus_one_commands_
     let mut hosts: Vec<_> =
         (0..6).map(|_| gateway.session_of(HOST, "MaxRecvDataSegmentLength=65536\0")).collect();
     std::thread::scope(|scope| {
-        let sampler = clock::spawn_scoped(scope, || {
+        // This thread never blocks, so it would stop the virtual clock if it shared it.
+        let sampler = scope.spawn(|| {
             let mut most = 0;
             while !done.load(SeqCst) {
                 most = most.max(memory.used());
