@@ -58,7 +58,9 @@ def require_passed(root: pathlib.Path, allowed_skips: Collection[str]) -> list[s
             problems[name] = f"failed on {result.commit}"
         elif result.is_pass:
             resting += [] if valid else [f"{name}: rests on the ancestor {result.commit}"]
-            retries += [each.retry_line(name) for each in tries if each.outcome.failed and each.product == result.product]
+            # A later failure matters even if its commit has been rebased away.
+            later = tries[tries.index(result) :]
+            retries += [each.retry_line(name) for each in tries if each.outcome.failed and (each.product == result.product or each in later)]
         elif name in allowed:
             skips.append(f"{name}: skipped: {result.outcome.reason}")
         else:
