@@ -22,5 +22,6 @@ pub mod mgr_reporter;
 pub mod owner;
 pub mod portals;
 pub mod rados;
+mod recovery;
 pub mod self_isolation;
 pub mod watchdog;

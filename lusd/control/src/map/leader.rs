@@ -15,6 +15,7 @@
 //!   that hangs counts as failed.
 //! * The map rejects a leader's writes once a newer term has begun, so safety does not depend on timing.
 //! * A daemon is declared down for missed heartbeats only right after a lease renewal that completed quickly.
+//! * A daemon whose heartbeats arrive is not declared down while it may be reconnecting after an outage of Ceph.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -26,7 +27,7 @@ use lus_map::liveness::candidate;
 use lus_map::liveness::limits::LEASE_POLL_INTERVAL;
 use lus_map::{
     Candidate, Change, ClientAddr, Code, Fenced, HeartbeatDetector, InstanceKey, InstanceState, Lease,
-    LusMap, NotifyProbe, Origin, Refusal, Verdict, WatchDetector,
+    LusMap, NotifyProbe, Origin, Reach, Refusal, Verdict, WatchDetector,
 };
 use lus_map_store::{Acquisition, LeaseSnapshot, MapStore, Renewal, StoreError};
 use lusd_common::health::HealthChecks;
@@ -38,6 +39,7 @@ use tracing::{debug, info, warn};
 use super::errors::is_map_lost;
 use crate::owner::SuspectedDaemons;
 use crate::rados::fencer::FenceError;
+use crate::recovery::Recovery;
 
 /// The leader polls its lease once a second. Once in this many polls, it checks whether to rebalance the LUs.
 const POLLS_PER_BALANCE: u32 = 5;
@@ -91,6 +93,8 @@ pub struct Driver {
     links: Option<watch::Receiver<Links>>,
     suspects: Arc<SuspectedDaemons>,
     evidence: HeartbeatDetector,
+    /// `None` only in a simulation that disables a rule of `judge`, whose absence this would hide.
+    recovery: Option<Recovery>,
     roll: Job<(Instant, Result<NotifyProbe, StoreError>)>,
     /// Daemon instances that are considered dead because of missed heartbeats, each with the time of detection.
     dead: Vec<(Instant, Verdict)>,
@@ -135,6 +139,7 @@ impl Driver {
             verdicts: Vec::new(),
             links: None,
             suspects: Arc::default(),
+            recovery: Some(Recovery::default()),
             roll: None,
             dead: Vec::new(),
             renewed: None,
@@ -182,6 +187,7 @@ impl Driver {
     ) -> Self {
         let me = self.me.clone();
         Self {
+            recovery: (judge == lus_map::liveness::watchers::Rules::ALL).then(Recovery::default),
             judge: WatchDetector::with_rules(me.clone(), judge),
             evidence: HeartbeatDetector::with_rules(me, evidence),
             ..self
@@ -252,6 +258,7 @@ impl Driver {
     }
 
     fn on_poll_done(&mut self, (asked, look): PollResult) {
+        self.update_recovery(asked, look.as_ref().ok());
         if self.overdue {
             return;
         }
@@ -262,6 +269,49 @@ impl Driver {
         self.update_detectors(asked, &look);
     }
 
+    fn update_recovery(&mut self, asked: Instant, look: Option<&LeaseSnapshot>) {
+        let (Some(recovery), Some(links)) = (&mut self.recovery, &self.links) else { return };
+        let healthy = look.map(|look| {
+            let mut heard = links.borrow().connectivity.heard();
+            heard.retain(|key| {
+                let client = self.map.instance(&key.id, key.up_from).and_then(|it| it.control_addr.as_ref());
+                client.is_some_and(|client| look.watchers.contains(client))
+            });
+            heard
+        });
+        recovery.record_poll(asked, Instant::now(), healthy);
+    }
+
+    /// Returns whether a daemon is running, and may only be slow to reconnect after an outage of Ceph.
+    fn is_reconnecting(&self, key: &InstanceKey) -> bool {
+        self.recovery.as_ref().is_some_and(|recovery| recovery.is_pending(key, Instant::now()))
+            && self.map.instance(&key.id, key.up_from).is_some_and(|daemon| daemon.state.is_up())
+            && self
+                .links
+                .as_ref()
+                .is_some_and(|links| links.borrow().connectivity.reach(key) == Reach::Connected)
+    }
+
+    /// While this holds, map changes that can wait are left out. A daemon that cannot read a newer map takes it for a sign
+    /// that it was replaced, and resets its sessions.
+    fn is_any_reconnecting(&self) -> bool {
+        self.map.daemons().any(|daemon| self.is_reconnecting(&daemon.key()))
+    }
+
+    fn without_reconnecting(&self, mut verdicts: Vec<Verdict>) -> Vec<Verdict> {
+        verdicts
+            .retain(|it| !self.is_reconnecting(&InstanceKey { id: it.daemon.clone(), up_from: it.up_from }));
+        verdicts
+    }
+
+    /// Returns whether to leave the leadership with a leader that is reconnecting. The failover of another daemon
+    /// comes first.
+    fn awaits_leader(&self) -> bool {
+        self.verdicts.is_empty()
+            && self.dead.is_empty()
+            && self.map.leader().is_some_and(|leader| self.is_reconnecting(&leader.instance()))
+    }
+
     fn update_detectors<E>(&mut self, asked: Instant, look: &Result<LeaseSnapshot, E>) {
         let (now, took) = (asked - self.begun, asked.elapsed());
         let links = self.links.as_ref().map(|links| links.borrow().clone());
@@ -269,7 +319,8 @@ impl Driver {
         self.judge.set_heard(fresh.as_ref().map(|links| links.connectivity.heard()).unwrap_or_default());
         self.judge.set_progressing(fresh.map(|links| links.progressing).unwrap_or_default());
         let watchers = look.as_ref().map(|look| &look.watchers[..]);
-        self.verdicts = self.judge.record_poll(now, took, &self.map, watchers);
+        let verdicts = self.judge.record_poll(now, took, &self.map, watchers);
+        self.verdicts = self.without_reconnecting(verdicts);
         let seen = look.as_ref().map(|look| (look.lease, &look.watchers[..]));
         self.candidate.record_poll(now, took, &self.map, seen);
         self.renew();
@@ -306,6 +357,7 @@ impl Driver {
         } else {
             Vec::new()
         };
+        let dead = self.without_reconnecting(dead);
         let known = std::mem::take(&mut self.dead);
         let since = |verdict: &Verdict| {
             known.iter().find(|(_, other)| other.is_same_instance(verdict)).map(|(since, _)| *since)
@@ -359,7 +411,9 @@ impl Driver {
         }
         if self.work.is_none() {
             let origin = self.store.origin().with_leader_term(term);
-            let balance = self.poll_count.is_multiple_of(POLLS_PER_BALANCE);
+            let balance = self.poll_count.is_multiple_of(POLLS_PER_BALANCE)
+                && !self.overdue
+                && !self.is_any_reconnecting();
             let verdicts = self.confirmed_verdicts();
             if let Some(work) = next_work(&self.map, &origin, &verdicts, balance) {
                 self.work = Some(Box::pin(execute(self.store.clone(), term, work)));
@@ -409,6 +463,7 @@ impl Driver {
         let (store, me) = (self.store.clone(), self.me.clone());
         match self.candidate.step(self.now(), &self.map, &self.judge) {
             candidate::Step::Stay | candidate::Step::Renew(_) => {}
+            candidate::Step::Take { .. } if self.awaits_leader() => self.pause = true,
             candidate::Step::Take { term, stale } => {
                 let why = vacancy(&self.map, &self.judge, &self.dead);
                 self.lease = Some(Box::pin(async move {
@@ -422,6 +477,7 @@ impl Driver {
                     })
                 }));
             }
+            candidate::Step::Resign if self.is_up() && self.is_any_reconnecting() => {}
             candidate::Step::Resign => {
                 self.lease = Some(Box::pin(async move {
                     let updated = store.update(|map, origin| leader::resign(map, origin, &me)).await?;

@@ -11,7 +11,7 @@
 //!
 //! The first two exclude the time in which the process [waited for a CPU](super::cpu_waits). Once a component is
 //! stuck, only progress ends that finding. Only the first time applies to the control client, whose lack of replies the
-//! leader judges.
+//! leader judges. After an outage of Ceph, the last two wait until the client has had [time to reconnect](reconnect_time).
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -20,6 +20,8 @@ use std::time::Duration;
 use lus_map::ClientAddr;
 use lus_map::liveness::limits::{BACKLOG_TIMEOUT, CUT_THRESHOLD, PING_TIMEOUT};
 use tokio::time::Instant;
+
+use crate::recovery::reconnect_time;
 
 /// Replaces `PING_TIMEOUT` for a client for large images, which a group snapshot keeps busy for seconds.
 pub(super) const LARGE_CLIENT_TIMEOUT: Duration = Duration::from_secs(15);
@@ -95,6 +97,8 @@ struct PingState {
     /// True if the outstanding ping's timeout has been restarted because all of RADOS was stalled. That is allowed only
     /// once per ping.
     spared: bool,
+    /// Until this time, the outstanding ping may be waiting for its client to reconnect after an outage.
+    reconnects_until: Option<Instant>,
     /// The component's own timeout, if it is not `PING_TIMEOUT`.
     timeout: Option<Duration>,
     /// True while a ping of the client's callback thread is outstanding.
@@ -122,9 +126,8 @@ impl PingState {
 
     fn has_timed_out(&self, now: Instant) -> bool {
         self.ping.is_some_and(|ping| {
-            self.has_stalled(now)
-                || now >= ping.replied + REPLY_TIMEOUT
-                || now >= ping.asked + BACKLOG_TIMEOUT
+            let is_silent = now >= ping.replied + REPLY_TIMEOUT || now >= ping.asked + BACKLOG_TIMEOUT;
+            self.has_stalled(now) || (is_silent && self.reconnects_until.is_none_or(|until| now >= until))
         })
     }
 }
@@ -194,7 +197,7 @@ impl PingTracker {
         let pulse = self.pulses.entry(who.clone()).or_default();
         let asks = pulse.ping.is_none();
         if asks {
-            (pulse.ping, pulse.spared) = (Some(Outstanding::new(now)), false);
+            (pulse.ping, pulse.spared, pulse.reconnects_until) = (Some(Outstanding::new(now)), false, None);
         }
         asks
     }
@@ -221,6 +224,9 @@ impl PingTracker {
         }
         if *who == Component::Control && waited >= CUT_THRESHOLD {
             for (_, pulse) in self.pulses.iter_mut().filter(|(who, _)| matches!(who, Component::Data(_))) {
+                if reconnect_time(waited) > REPLY_TIMEOUT && pulse.extendable().is_some() {
+                    pulse.reconnects_until = pulse.reconnects_until.max(Some(now + reconnect_time(waited)));
+                }
                 if !std::mem::replace(&mut pulse.spared, true) {
                     pulse.restart(now);
                 }

@@ -1,0 +1,64 @@
+//! The time that RADOS clients get to reconnect after an outage of Ceph.
+//!
+//! TCP and librados retry with exponential backoff, so clients return one by one, and the later the longer the outage
+//! was. The first one to return must not take the others for failed.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use lus_map::InstanceKey;
+use lus_map::liveness::limits::{BACKLOG_TIMEOUT, LEASE_POLL_INTERVAL, POLL_DURATION_MAX, WATCH_TIMEOUT};
+use tokio::time::Instant;
+
+/// Returns how much later than another client a healthy one may return from an outage of this length. It can be in two
+/// backoffs in a row, for a monitor and for an OSD. Beyond the limit, a failover is better for hosts than a longer wait.
+pub(crate) fn reconnect_time(outage: Duration) -> Duration {
+    (WATCH_TIMEOUT + 2 * outage).min(BACKLOG_TIMEOUT)
+}
+
+/// Tracks which other daemons may still be reconnecting after an outage that this daemon has seen too.
+#[derive(Default)]
+pub(crate) struct Recovery {
+    /// The daemons that were healthy at the last prompt poll.
+    healthy: BTreeSet<InstanceKey>,
+    /// The start of the current series of slow or failed polls.
+    failing_since: Option<Instant>,
+    /// From this time on, a listed watch proves a recovery. An OSD lists the watches from before the outage until they
+    /// time out.
+    settled: Option<Instant>,
+    deadlines: BTreeMap<InstanceKey, Instant>,
+}
+
+impl Recovery {
+    /// Records a poll of the map's watchers that ran from `asked` until `now`. Unless it has failed, `healthy` has the
+    /// daemons that hold a watch and report no problem.
+    pub(crate) fn record_poll(
+        &mut self,
+        asked: Instant,
+        now: Instant,
+        healthy: Option<BTreeSet<InstanceKey>>,
+    ) {
+        if let Some(healthy) = healthy.filter(|_| now - asked <= POLL_DURATION_MAX) {
+            let is_settled = self.settled.is_none_or(|settled| asked >= settled);
+            self.deadlines.retain(|key, deadline| now < *deadline && !(is_settled && healthy.contains(key)));
+            (self.healthy, self.failing_since) = (healthy, None);
+            return;
+        }
+        let outage = now - *self.failing_since.get_or_insert(asked);
+        if outage <= POLL_DURATION_MAX {
+            return;
+        }
+        for key in &self.healthy {
+            self.deadlines.entry(key.clone()).or_insert(now);
+        }
+        for deadline in self.deadlines.values_mut() {
+            *deadline = (now + reconnect_time(outage)).max(*deadline);
+        }
+        self.settled = Some(now + WATCH_TIMEOUT + LEASE_POLL_INTERVAL);
+    }
+
+    /// Returns whether a daemon was healthy before an outage, has not recovered since, and still has time for that.
+    pub(crate) fn is_pending(&self, key: &InstanceKey, now: Instant) -> bool {
+        self.deadlines.get(key).is_some_and(|deadline| now < *deadline)
+    }
+}
