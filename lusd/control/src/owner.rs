@@ -60,6 +60,7 @@ use attempt::{AcquireError, Held};
 pub use inspect::ServedClones;
 use standby::EarlyOpen;
 pub use standby::SuspectedDaemons;
+use steps::Succession;
 
 pub use self::pool_semaphore::PerPoolSemaphore;
 use crate::rados::{OpenImage, Rados};
@@ -159,10 +160,14 @@ impl Shared {
 }
 
 /// Returns the access state that hosts see for an LU that this daemon does not serve. An LU that a `lus` command has
-/// taken out of service reports that it needs manual intervention. If it `comes_back` soon, hosts instead wait for it
-/// as during a handover.
-fn idle_access(lu: &Lu, comes_back: bool) -> AccessState {
-    if lu.released && !comes_back { AccessState::ManualInterventionRequired } else { AccessState::Standby }
+/// taken out of service reports that it needs manual intervention. In the pause of a migration, hosts instead wait for
+/// it as during a handover.
+fn idle_access(lu: &Lu) -> AccessState {
+    if lu.released && held::paused_at(lu).is_none() {
+        AccessState::ManualInterventionRequired
+    } else {
+        AccessState::Standby
+    }
 }
 
 /// Returns the LU's RBD image, or `None` for a `ram:` or `null:` LU.
@@ -240,7 +245,7 @@ impl Owner {
             holder_absent_since: None,
             held: None,
             early: None,
-            foreign_until: None,
+            succession: Succession::Unknown,
         };
         let task = shared.rados.spawn(Box::pin(crash_context::with_lu(id, task.run().instrument(span))));
         Self { wanted, state, task }
@@ -295,13 +300,12 @@ struct Task {
     /// was first noticed.
     holder_absent_since: Option<Instant>,
     /// Set while a migration has temporarily taken the LU out of service: the timestamp of that event in the map, and
-    /// the deadline until which hosts wait for the LU.
+    /// the time at which this daemon takes the LU back.
     held: Option<(Timestamp, Instant)>,
     /// The image, opened in advance while the current owner is suspected to be dead.
     early: Option<EarlyOpen>,
-    /// While a client outside LUS holds the image's exclusive lock, hosts wait until this deadline instead of getting
-    /// an error.
-    foreign_until: Option<Instant>,
+    /// Whether a client outside LUS may be asked for the lock.
+    succession: Succession,
 }
 
 impl Task {
@@ -328,7 +332,8 @@ impl Task {
                 if self.early.is_none() {
                     self.shared.crashes.forget(&lu.id);
                 }
-                self.foreign_until = None;
+                self.succession =
+                    if wanted.lu.released { Succession::Interrupted } else { Succession::Unknown };
                 self.clear_health_check();
                 self.release_claim(&wanted.lu, &mut client).await;
             }
@@ -337,11 +342,8 @@ impl Task {
             }
             if !wanted.here {
                 self.set(State::Idle);
-                let mut until = self.held_until(&wanted.lu);
-                unit.scsi.set_access(idle_access(&wanted.lu, until.is_some()));
-                if until.is_none() && !self.reclaim(&wanted.lu, &client.current()).await {
-                    until = Some(Instant::now() + RETRY_MAX);
-                }
+                unit.scsi.set_access(idle_access(&wanted.lu));
+                let until = self.supervise_pause(&wanted.lu, &client.current()).await;
                 self.idle(&unit, until).await;
                 continue;
             }
@@ -355,7 +357,7 @@ impl Task {
             has_attempted = true;
             match self.try_acquire(&unit, &wanted.lu, &mut client).await {
                 Ok(held) => {
-                    (backoff, self.foreign_until) = (RETRY, None);
+                    (backoff, self.succession) = (RETRY, Succession::Direct);
                     self.clear_health_check();
                     self.accept(&unit, true);
                     self.sync_geometry(&unit, &wanted.lu, &held);
@@ -497,11 +499,21 @@ impl Task {
                 &mut self.wanted,
                 self.served,
                 early,
-                &mut self.foreign_until,
+                &mut self.succession,
             )
             .await
         };
         self.claimed = held.is_err();
+        match &held {
+            Err(failure)
+                if failure.code() == Code::ForeignHolder && self.succession != Succession::Direct =>
+            {
+                self.succession = Succession::Blocked;
+                self.release_claim(lu, client_watch).await;
+            }
+            Err(failure) if failure.needs_intervention() => self.succession = Succession::Interrupted,
+            _ => {}
+        }
         if let Err(failure) = &held
             && failure.needs_new_client()
         {
@@ -526,7 +538,7 @@ impl Task {
             return;
         }
         match self.shared.records.transition(&lu.id, |record| record.release(&me)).await {
-            Ok(_) => info!("no longer placed here; released without having been served"),
+            Ok(_) => info!("released without having been served"),
             Err(error) => warn!(%error, "cannot record the release; the next owner will fence this client"),
         }
     }

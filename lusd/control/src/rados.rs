@@ -9,6 +9,7 @@ pub mod clients;
 pub mod fencer;
 pub mod images;
 pub mod librbd;
+pub(crate) mod lock;
 pub mod pool_usage;
 pub mod probe;
 pub mod single_flight;
@@ -126,10 +127,11 @@ pub trait OpenImage: Send + Sync + 'static {
     /// Makes librbd re-read the header before its next operation, unless the header is unchanged since before the open.
     fn refresh(&self) -> Boxed<'_, Result<(), Error>>;
 
-    /// Acquires the exclusive lock. Fails with EROFS if a live client holds it.
+    /// Acquires the exclusive lock. Fails with EROFS if its holder refuses to release it.
     fn lock_acquire(&self) -> Boxed<'_, Result<(), Error>>;
 
-    /// Asks the OSD whether this handle holds the exclusive lock. The future keeps the image open.
+    /// Asks the OSD whether this handle holds the exclusive lock. The future keeps the image open. A denial can be
+    /// wrong after an outage, so an owner uses `lock::is_held`.
     fn is_lock_owner(&self) -> Boxed<'static, Result<bool, Error>>;
 
     /// Releases the exclusive lock once no I/O is in flight.
@@ -205,6 +207,9 @@ pub trait Header: Send + Sync + 'static {
 
     /// Lists the addresses of the clients that have the image open, in RADOS's format.
     fn watchers(&self) -> Boxed<'_, Result<Vec<String>, Error>>;
+
+    /// Asks the holder of the exclusive lock to release it. Returns false if it refuses or does not answer.
+    fn request_lock(&self) -> Boxed<'_, Result<bool, Error>>;
 
     /// Breaks a lock without fencing its holder.
     fn break_lock<'a>(&'a self, locker: &'a LockHolder) -> Boxed<'a, Result<(), Error>>;

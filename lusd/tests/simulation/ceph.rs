@@ -352,6 +352,10 @@ impl Header for SimHeader {
         Box::pin(self.env.query(self.image.list_watchers()))
     }
 
+    fn request_lock(&self) -> Boxed<'_, Result<bool, Error>> {
+        Box::pin(self.env.query(self.image.request_lock()))
+    }
+
     fn break_lock<'a>(&'a self, locker: &'a LockHolder) -> Boxed<'a, Result<(), Error>> {
         Box::pin(self.env.step(["break", "broken"], async {
             let addr = locker.addr.as_ref().ok_or(Errno::ENOENT)?.to_string();

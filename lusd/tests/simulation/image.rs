@@ -37,6 +37,10 @@ pub(crate) struct Locker {
 #[derive(Default)]
 pub(crate) struct ImageState {
     pub(crate) lock: Option<Locker>,
+    /// The address of a client that releases the lock on request, as one does that lets librbd manage it.
+    pub(crate) cooperative: Option<String>,
+    /// While set, ownership checks carry an outdated cookie, as they do if librbd renews its watch meanwhile.
+    pub(crate) has_new_cookie: bool,
     pub(crate) blocks: [u64; BLOCKS],
 }
 
@@ -124,6 +128,16 @@ impl Image {
         self.with_lock(move |state, _| Ok(state.watchers(&header))).await
     }
 
+    /// Asks the holder for the lock, and returns whether it has released it.
+    pub(crate) async fn request_lock(&self) -> Reply<bool> {
+        let lu = self.lu;
+        self.with_lock(move |state, _| {
+            let ImageState { lock, cooperative, .. } = &mut state.images[lu];
+            Ok(lock.take_if(|lock| Some(&lock.addr) == cooperative.as_ref()).is_some())
+        })
+        .await
+    }
+
     /// Breaks the lock as `cls_lock` does, without fencing the holder.
     pub(crate) async fn break_lock(&self, locker: &Locker) -> Reply<()> {
         let (lu, locker, oracle) = (self.lu, locker.clone(), self.oracle.clone());
@@ -179,7 +193,10 @@ impl Image {
 
     pub(crate) async fn is_lock_owner(&self) -> Reply<bool> {
         let lu = self.lu;
-        self.with_lock(move |state, me| Ok(state.images[lu].lock.as_ref() == Some(&me))).await
+        self.with_lock(move |state, me| {
+            Ok(state.images[lu].lock.as_ref() == Some(&me) && !state.images[lu].has_new_cookie)
+        })
+        .await
     }
 
     /// Waits for in-flight writes, then releases the lock.

@@ -8,7 +8,6 @@ use lus_map::change::operation::{Begin, begin};
 use lus_map::operation::{Observed, Operation};
 use lus_map::record::HANDOVER_TIMEOUT;
 use lusd_scsi::AccessState;
-use lusd_tasks::forward::OWNER_LOOKUP_TIMEOUT;
 use tokio::time::{sleep, timeout};
 
 use crate::daemon::Daemon;
@@ -16,7 +15,7 @@ use crate::image::Locker;
 use crate::reservations::NexusId;
 use crate::sim::Sim;
 use crate::target::{Answer, Message, Op};
-use crate::world::{World, lu_id, lu_name};
+use crate::world::{ProcessFault, World, lu_id, lu_name};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -119,29 +118,40 @@ async fn new_owner_fences_a_live_daemon_that_is_slow_to_unlock_only_after_the_ha
 }
 
 #[tokio::test(flavor = "local", start_paused = true)]
-async fn new_owner_reports_transitioning_until_a_non_lus_client_releases_the_lock() {
+async fn new_owner_gets_the_lock_from_a_non_lus_client_that_releases_it_on_request() {
     let handover = Handover::start(None).await;
-    for _ in 1..OWNER_LOOKUP_TIMEOUT.as_secs() {
-        sleep(SECOND).await;
-        assert_eq!(handover.access().await, AccessState::Transitioning);
-    }
-    handover.unlock();
-    handover.assert_served_after(SECOND / 2).await;
+    handover.world.rados.state().images[0].cooperative = Some(handover.locker.clone());
+    handover.assert_served_after(SECOND).await;
     assert!(!handover.is_fenced());
 }
 
 #[tokio::test(flavor = "local", start_paused = true)]
-async fn new_owner_stops_reporting_transitioning_but_never_breaks_a_long_held_non_lus_lock() {
+async fn hosts_wait_for_as_long_as_a_non_lus_client_keeps_the_lock() {
     let handover = Handover::start(None).await;
-    sleep(OWNER_LOOKUP_TIMEOUT + 2 * SECOND).await;
-    for _ in 0..60 {
-        let access = handover.access().await;
-        assert!(!matches!(access, AccessState::Transitioning | AccessState::Serving), "{access:?}");
+    for _ in 0..120 {
         sleep(SECOND).await;
+        assert_eq!(handover.access().await, AccessState::Transitioning);
     }
     handover.unlock();
-    handover.assert_served_after(60 * SECOND).await;
+    handover.assert_served_after(6 * SECOND).await;
     assert!(!handover.is_fenced());
+}
+
+#[tokio::test(flavor = "local", start_paused = true)]
+async fn client_that_has_locked_a_released_lu_is_not_asked_for_the_lock_even_after_a_failover() {
+    let handover = Handover::start(None).await;
+    let world = &handover.world;
+    assert!(world.administer(|map, origin| lu::release(map, origin, &lu_name(0))).await);
+    sleep(5 * SECOND).await;
+    world.rados.state().images[0].cooperative = Some(handover.locker.clone());
+    assert!(world.administer(|map, origin| lu::reacquire(map, origin, &lu_name(0), None)).await);
+    sleep(20 * SECOND).await;
+    assert!(handover.has_lock());
+    world.inject(&handover.owner.node, ProcessFault::Crash { restart: 600 * SECOND });
+    sleep(20 * SECOND).await;
+    handover.unlock();
+    sleep(6 * SECOND).await;
+    assert!(world.nodes().iter().filter_map(|node| node.daemon()).any(|daemon| daemon.serves(0)));
 }
 
 #[tokio::test(flavor = "local", start_paused = true)]

@@ -159,8 +159,8 @@ const MIGRATE_EXAMPLES: &str = "Examples:\
  write to it. --yes-i-really-mean-it skips the free space check. An image that is mirrored or has snapshots \
  cannot be migrated. A clone stays a clone: its parent's data is not moved.\
  \n\n--abort returns the disk to its old image if the migration has not finished. Everything that hosts have \
- written in the meantime is copied back. The disk is unavailable during that copy: I/O waits for 15 s and then \
- fails until the copy is complete.";
+ written in the meantime is copied back. The disk is unavailable during that copy: I/O waits \
+ until the copy is complete.";
 
 const RENAME_EXAMPLES: &str = "Examples:\
  \n    lus lu rename rbd/web1 rbd/shop1\

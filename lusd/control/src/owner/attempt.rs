@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lus_map::change::fence;
+use lus_map::liveness::limits::PING_TIMEOUT;
 use lus_map::operation::Operation;
 use lus_map::record::{HANDOVER_TIMEOUT, handover};
 use lus_map::{
@@ -18,15 +19,15 @@ use tracing::{debug, info, warn};
 
 use super::inspect::Inspector;
 use super::pool_semaphore::Admission;
-use super::steps::{Facts, LockHolder, LockerStatus, Obstacle, Step};
+use super::steps::{Facts, LockHolder, LockerStatus, Obstacle, Step, Succession};
 use super::{DesiredState, Shared, close, holder, image_of, is_unwanted, pool_of, until_not_wanted};
 use crate::rados::clients::{ClientError, ClientWatch, DataClient};
 use crate::rados::fencer::FenceError;
 use crate::rados::images::ImageUnavailable;
 use crate::rados::{Header, OpenImage, Opened};
 
-/// Maximum number of steps in one attempt to acquire an LU. The longest path takes 14, plus 3 per second of
-/// [`FOREIGN_LOCK_TIMEOUT`]. More steps mean that other clients keep changing the LU record.
+/// Maximum number of steps in one attempt to acquire an LU. The longest path takes 14. More steps mean that other
+/// clients keep changing the LU record or the lock.
 const STEPS_MAX: usize = 128;
 /// How often an LU's next owner polls its ownership record once the current owner has announced the handover there. The
 /// interval adds to the I/O stall that hosts see.
@@ -48,9 +49,6 @@ const UNLOCK_TIMEOUT: Duration = Duration::from_secs(1);
 /// Poll interval while waiting for the previous owner to release the exclusive lock.
 const UNLOCK_POLL: Duration = Duration::from_millis(10);
 
-/// If a client outside LUS takes the exclusive lock during a handover, hosts wait this long for its release before they
-/// get an error. For example, `rbd` takes a free lock briefly for a snapshot or a resize.
-const FOREIGN_LOCK_TIMEOUT: Duration = lusd_tasks::forward::OWNER_LOOKUP_TIMEOUT;
 /// Poll interval while waiting for a client outside LUS to release the exclusive lock.
 const FOREIGN_POLL: Duration = Duration::from_millis(50);
 /// Timeout for checking, before an RBD clone is served, that its chain of parents has not changed since it was opened.
@@ -81,6 +79,9 @@ pub(super) enum AcquireError {
     /// The LU cannot be served because of the state of its image, its exclusive lock or its ownership record.
     #[error(transparent)]
     Obstacle(#[from] Obstacle),
+    /// A client outside LUS keeps the lock of an LU that has been served before. Hosts wait for its release.
+    #[error(transparent)]
+    Contended(Obstacle),
     /// The LU's image is missing or must not be opened.
     #[error(transparent)]
     Absent(#[from] ImageUnavailable),
@@ -149,7 +150,7 @@ impl AcquireError {
     /// Returns the health check code for this error.
     pub(super) fn code(&self) -> Code {
         match self {
-            Self::Obstacle(Obstacle::ForeignHolder(_)) => Code::ForeignHolder,
+            Self::Obstacle(Obstacle::ForeignHolder(_)) | Self::Contended(_) => Code::ForeignHolder,
             Self::Obstacle(Obstacle::OtherImage | Obstacle::NonPrimary | Obstacle::UnconfirmedPromotion) => {
                 Code::ImageChanged
             }
@@ -197,14 +198,11 @@ struct Attempt<'a> {
     /// A takeover fences every running `lus lu flatten` of the LU, to make it restart. True if there is only one, and
     /// it was already fenced because it held the exclusive lock.
     has_fenced_flatten: bool,
-    /// If a client outside LUS holds the exclusive lock, the deadline until which hosts wait for it (see
-    /// [`FOREIGN_LOCK_TIMEOUT`]). Kept across attempts.
-    foreign_until: &'a mut Option<Instant>,
 }
 
 /// Runs one attempt to acquire `lu` through `client`, and cancels the attempt if `wanted` no longer places the LU here.
 /// `served` is the LU epoch under which this daemon last served the LU. `early` is the image, if it was opened in
-/// advance. On failure the image is closed.
+/// advance. `succession` is kept across attempts. On failure the image is closed.
 pub(super) async fn run(
     shared: &Arc<Shared>,
     (lu, waiters): (&Lu, &OwnerWaiters),
@@ -212,7 +210,7 @@ pub(super) async fn run(
     wanted: &mut watch::Receiver<DesiredState>,
     served: Epoch,
     early: Option<Opened>,
-    foreign_until: &mut Option<Instant>,
+    succession: &mut Succession,
 ) -> Result<Held, AcquireError> {
     let (begun, pool, mut replacement) = (Instant::now(), pool_of(lu), shared.clients.watch(&lu.id));
     // Another thread may have replaced the client since the caller chose it, which `replacement` would not report.
@@ -226,7 +224,10 @@ pub(super) async fn run(
         admission = shared.pool_limit.admit(&pool, waiters) => admission,
         () = until_not_wanted(wanted, lu) => return Err(AcquireError::NotPlaced),
     };
-    let facts = Facts::new(holder(&shared.me, client), image_of(lu).is_some(), served);
+    let facts = Facts {
+        succession: *succession,
+        ..Facts::new(holder(&shared.me, client), image_of(lu).is_some(), served)
+    };
     let mut attempt = Attempt {
         shared,
         lu,
@@ -238,7 +239,6 @@ pub(super) async fn run(
         waiters,
         begun,
         has_fenced_flatten: false,
-        foreign_until,
     };
     if let Some(Opened { image, facts }) = early {
         // Another daemon may have fenced a client since the image was opened in advance, so the image header must be
@@ -248,8 +248,10 @@ pub(super) async fn run(
     let acquired = async {
         attempt.steps(wanted, &mut replacement).await?;
         Ok(shared.end_superseded_sessions().await?)
-    };
-    match acquired.await {
+    }
+    .await;
+    *succession = attempt.facts.succession;
+    match acquired {
         Ok(()) => inspected(shared, lu, attempt.held()?).await,
         Err(failure) => {
             // If the LU is no longer assigned to this daemon, there is time to close the image cleanly. The next owner
@@ -345,13 +347,6 @@ impl Attempt<'_> {
             Step::ListLockers => self.list_lockers().await?,
             Step::LookUp(addr) => {
                 let standing = self.classify_locker(&addr).await?;
-                // Wait for a lock holder outside LUS only if the LU has been served before. The wait only spares hosts
-                // an error, and no host can be waiting for an LU that was never served.
-                let was_served = self.record()?.lu_epoch > Epoch(1);
-                self.facts.awaits_foreign = standing == LockerStatus::Foreign
-                    && was_served
-                    && Instant::now()
-                        < *self.foreign_until.get_or_insert_with(|| Instant::now() + FOREIGN_LOCK_TIMEOUT);
                 self.facts.note_standing(standing);
             }
             Step::AwaitUnlock(locker) => {
@@ -360,13 +355,7 @@ impl Attempt<'_> {
                     self.facts.unlock_overdue = true;
                 }
             }
-            Step::AwaitForeign(locker) => {
-                self.admission = Admission::default();
-                self.await_unlock(&locker, FOREIGN_POLL).await?;
-                // An administrator may have fenced the lock holder meanwhile, so list the lock's holders again, and
-                // decide anew whether to wait or to break the lock.
-                self.facts.note_unlocked();
-            }
+            Step::RequestLock(locker) => self.request_lock(locker).await?,
             Step::Break(locker) => self.break_lock(&locker).await?,
             Step::Acquire => self.acquire().await?,
             Step::Confirm => {
@@ -374,6 +363,10 @@ impl Attempt<'_> {
                     return Err(AcquireError::LockTaken);
                 }
                 self.facts.confirmed = true;
+            }
+            // No host can depend on an LU that was never served, and a wait would only hang its scan.
+            Step::Wait(obstacle @ Obstacle::ForeignHolder(_)) if self.record()?.lu_epoch > Epoch(1) => {
+                return Err(AcquireError::Contended(obstacle));
             }
             Step::Wait(obstacle) => return Err(obstacle.into()),
             Step::Serve => {}
@@ -412,6 +405,18 @@ impl Attempt<'_> {
 
     fn image(&self) -> Result<&dyn OpenImage, AcquireError> {
         self.image.as_deref().ok_or(AcquireError::Endless)
+    }
+
+    /// Asks a client outside LUS for the lock. `rbd` agrees, and then sends the rest of its work to the new holder.
+    async fn request_lock(&mut self, locker: LockHolder) -> Result<(), AcquireError> {
+        self.admission = Admission::default();
+        if self.image()?.header().request_lock().await? {
+            info!(client = %locker.client, "a client outside LUS has agreed to release the exclusive lock");
+            self.facts.note_standing(LockerStatus::Releasing);
+        } else if !self.await_unlock(&locker, FOREIGN_POLL).await? {
+            return Err(AcquireError::Contended(Obstacle::ForeignHolder(locker)));
+        }
+        Ok(())
     }
 
     async fn acquire(&mut self) -> Result<(), AcquireError> {
@@ -546,7 +551,7 @@ impl Attempt<'_> {
         self.admission = Admission::default();
         let known = self.record()?.clone();
         let Some(holder) = known.state.holder() else { return Err(AcquireError::Endless) };
-        let since = match &self.waiting {
+        let mut since = match &self.waiting {
             Some((of, since)) if *of == known => *since,
             _ => self.waiting.insert((known.clone(), Instant::now())).1,
         };
@@ -562,7 +567,13 @@ impl Attempt<'_> {
                     () => SLOW_POLL,
                 })
                 .await;
-            let found = shared.records.read(&self.lu.id).await?;
+            let asked = Instant::now();
+            let found = shared.records.read(&self.lu.id).await;
+            if asked.elapsed() >= PING_TIMEOUT {
+                // Ceph has stalled, so the owner could not show any progress.
+                since = self.waiting.insert((known.clone(), Instant::now())).1;
+            }
+            let found = found?;
             if found.as_ref() != Some(&known) {
                 if found.as_ref().and_then(|found| found.state.holder()) != Some(holder) {
                     queue.note_progress(holder);
@@ -584,11 +595,13 @@ impl Attempt<'_> {
     /// Waits for a holder that is about to release the lock, and returns whether it has. A daemon that is up gets
     /// [`HANDOVER_TIMEOUT`]: under overload its unlock is slow, and a fence would end all LUs of its client.
     async fn await_leaving(&mut self, locker: &LockHolder) -> Result<bool, AcquireError> {
-        let (end, mut poll) = (Instant::now() + HANDOVER_TIMEOUT, UNLOCK_POLL);
+        let (mut waited, mut poll) = (Duration::ZERO, UNLOCK_POLL);
         while !self.await_unlock(locker, poll).await? {
+            // A round takes longer if Ceph stalls, which is not the holder's fault.
+            waited += UNLOCK_TIMEOUT;
             let is_up =
                 locker.addr.as_ref().is_some_and(|addr| is_daemon_up(&self.shared.maps.borrow(), addr));
-            if !is_up || Instant::now() >= end {
+            if !is_up || waited >= HANDOVER_TIMEOUT {
                 return Ok(false);
             }
             // The image may hang, so the pool's other LUs must not wait for it.

@@ -35,7 +35,7 @@ use super::attempt::Held;
 use super::reservations::handover_to_stored;
 use super::snapshots::{SnapshotHung, SnapshotWorker};
 use super::{Shared, Task, close};
-use crate::rados::Header;
+use crate::rados::{Header, lock};
 
 /// How long a handover may block new commands while it waits for in-flight I/O. After that, I/O resumes and the
 /// handover is postponed. Shorter than initiators' command timeouts.
@@ -261,7 +261,7 @@ impl Task {
     /// still wanted.
     async fn may_release(&mut self, unit: &Unit, held: &Held, epoch: LuEpoch) -> Result<(), Stop> {
         let owns = match &held.image {
-            Some(image) => matches!(image.is_lock_owner().await, Ok(true)),
+            Some(image) => matches!(lock::is_held(&**image, &held.holder.addr).await, Ok(true)),
             None => true,
         };
         if unit.was_lost(epoch) || !owns {

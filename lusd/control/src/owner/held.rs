@@ -1,36 +1,48 @@
 //! Handles an LU that `lus lu migrate` has temporarily taken out of service (released). Hosts wait for the LU, and it
 //! is served again if the command does not return in time.
 
+use std::sync::Arc;
+use std::time::Duration;
+
 use lus_map::{Lu, LusMap, Timestamp, change};
-use lusd_tasks::forward::OWNER_LOOKUP_TIMEOUT;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
 use super::attempt::AcquireError;
-use super::{Task, close};
+use super::{RETRY_MAX, Task, close};
 use crate::rados::clients::DataClient;
 
-impl Task {
-    /// If a migration has temporarily taken the LU out of service (released it), returns the deadline until which hosts
-    /// wait for it. Returns `None` if hosts should get NOT READY. The timeout counts from when this daemon saw the
-    /// release, because clocks may differ.
-    pub(super) fn held_until(&mut self, lu: &Lu) -> Option<Instant> {
-        let held = lu.migration.as_ref().filter(|_| lu.released)?.held?;
-        if self.held.is_none_or(|(before, _)| before != held) {
-            self.held = Some((held, Instant::now() + OWNER_LOOKUP_TIMEOUT));
-        }
-        self.held.map(|(_, until)| until).filter(|until| *until > Instant::now())
-    }
+/// How long the command may take to end or renew its pause, not counting the time in which Ceph does not answer.
+const PAUSE_TIMEOUT: Duration = Duration::from_secs(15);
+/// How often the LU's daemon tests during a pause whether Ceph answers.
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
-    /// Puts an LU back into service if a migration took it out temporarily and did not continue in time. The LU must be
-    /// placed on this daemon, and its image must be intact. Otherwise a health check gives the remedy. Returns false if
-    /// the attempt failed and should be retried.
-    pub(super) async fn reclaim(&self, lu: &Lu, client: &DataClient) -> bool {
-        let Some(migration) = lu.migration.as_ref().filter(|_| lu.released) else { return true };
-        let Some(held) = migration.held else { return true };
-        let map = self.shared.maps.borrow().clone();
+/// If a migration has paused the LU, returns the timestamp that identifies the pause.
+pub(super) fn paused_at(lu: &Lu) -> Option<Timestamp> {
+    lu.migration.as_ref().filter(|_| lu.released)?.held
+}
+
+impl Task {
+    /// Puts a paused LU that is placed on this daemon back into service, if its migration does not continue in time. Its
+    /// image must be intact. Otherwise a health check gives the remedy. Returns when to call this again.
+    pub(super) async fn supervise_pause(&mut self, lu: &Arc<Lu>, client: &DataClient) -> Option<Instant> {
+        let (held, migration) = (paused_at(lu)?, lu.migration.as_ref()?);
+        let (map, asked) = (self.shared.maps.borrow().clone(), Instant::now());
         if !self.is_placed_here(&map, lu) || map.is_suspended(&lu.id) {
-            return true;
+            return Some(asked + PROBE_INTERVAL);
+        }
+        // The timeout counts from when this daemon saw the pause, because clocks may differ.
+        let known = self.held.filter(|(before, _)| *before == held);
+        let deadline = known.map_or(asked + PAUSE_TIMEOUT, |(_, deadline)| deadline);
+        if asked < deadline {
+            let mut wanted = self.wanted.clone();
+            tokio::select! {
+                biased;
+                _ = wanted.changed() => {}
+                _ = async { tokio::join!(self.shared.newest_map(), client.read_geometry(lu)) } => {}
+            }
+            self.held = Some((held, deadline + asked.elapsed()));
+            return Some(Instant::now() + PROBE_INTERVAL);
         }
         match self.try_reclaim(lu, held, client).await {
             Ok(true) => {
@@ -39,10 +51,10 @@ impl Task {
             Ok(false) => {}
             Err(error) => {
                 warn!(%error, by = %migration.by, "the migration did not resume in time, and the LU cannot be served again");
-                return false;
+                return Some(Instant::now() + RETRY_MAX);
             }
         }
-        true
+        None
     }
 
     fn is_placed_here(&self, map: &LusMap, lu: &Lu) -> bool {

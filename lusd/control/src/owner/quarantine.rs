@@ -6,15 +6,18 @@
 //! need several, and another one for each retry.
 
 use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use lus_map::change::operation;
+use lus_map::liveness::limits::PING_TIMEOUT;
 use lus_map::{Lu, LuName, command};
 use lusd_block::lu::Unit;
+use tokio::time::Instant;
 use tracing::{debug, info};
 
 use super::attempt::{self, AcquireError, Held};
-use super::{Task, until_not_wanted};
+use super::{Shared, Task, until_not_wanted};
 use crate::rados::clients::ClientWatch;
 
 /// A librbd call that takes this long is reported as hung. The task keeps waiting for it.
@@ -31,6 +34,23 @@ pub(super) fn hang_message(lu: &LuName) -> String {
     )
 }
 
+/// Completes once a librbd call for `lu` has run for [`HANGS_AFTER`], although Ceph answers reads of the image's header.
+async fn until_hung(shared: &Shared, lu: Arc<Lu>) {
+    let mut answers_since = Instant::now();
+    while shared
+        .clients
+        .opening_for(&lu.id)
+        .is_none_or(|time| time.min(answers_since.elapsed()) < HANGS_AFTER)
+    {
+        tokio::time::sleep(POLL).await;
+        let asked = Instant::now();
+        let _ = shared.control.read_geometry(&lu).await;
+        if asked.elapsed() >= PING_TIMEOUT {
+            answers_since = Instant::now();
+        }
+    }
+}
+
 impl Task {
     /// Makes one attempt to acquire the LU through a dedicated RADOS client. If opening the image hangs, the LU is
     /// reported as quarantined (not served because of its image) until it is no longer placed on this daemon.
@@ -44,8 +64,8 @@ impl Task {
         shared.clients.dedicate(&lu.id).await?;
         *client_watch = shared.clients.watch(&lu.id);
         let client = client_watch.current();
-        let (mut wanted, mut watched, mut foreign) =
-            (self.wanted.clone(), self.wanted.clone(), self.foreign_until);
+        let (mut wanted, mut watched, mut succession) =
+            (self.wanted.clone(), self.wanted.clone(), self.succession);
         let mut has_hung = false;
         let held = {
             let mut attempt = pin!(attempt::run(
@@ -55,25 +75,24 @@ impl Task {
                 &mut wanted,
                 self.served,
                 None,
-                &mut foreign
+                &mut succession
             ));
+            let mut hang = pin!(until_hung(&shared, Arc::new(lu.clone())));
             loop {
                 tokio::select! {
                     biased;
                     held = &mut attempt => break held,
                     () = until_not_wanted(&mut watched, lu), if has_hung => break Err(AcquireError::NotPlaced),
-                    () = tokio::time::sleep(POLL), if !has_hung => {
-                        has_hung = shared.clients.opening_for(&lu.id).is_some_and(|time| time >= HANGS_AFTER);
-                        if has_hung {
-                            let failure = AcquireError::Quarantined(hang_message(&lu.name()));
-                            self.report(unit, &failure);
-                            self.raise_health_check(&failure);
-                        }
+                    () = &mut hang, if !has_hung => {
+                        has_hung = true;
+                        let failure = AcquireError::Quarantined(hang_message(&lu.name()));
+                        self.report(unit, &failure);
+                        self.raise_health_check(&failure);
                     }
                 }
             }
         };
-        self.foreign_until = foreign;
+        self.succession = succession;
         match &held {
             Ok(_) => {
                 info!("the image opened normally in a client of its own");

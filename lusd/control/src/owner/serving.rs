@@ -25,8 +25,8 @@ use super::reservations::{
 };
 use super::snapshots::{SnapshotHung, SnapshotWorker};
 use super::{State, Task, close, has_same_image};
-use crate::rados::Updates;
 use crate::rados::clients::ClientWatch;
+use crate::rados::{Updates, lock};
 
 /// Interval at which the owner verifies its exclusive lock with the OSD. Any event that suggests a lost lock triggers
 /// an immediate check.
@@ -238,7 +238,7 @@ impl Task {
                 && let Some(image) = &held.image
             {
                 let (shared, lu) = (self.shared.clone(), self.wanted.borrow().lu.clone());
-                let owner = image.is_lock_owner();
+                let owner = lock::is_held(&**image, &held.holder.addr);
                 check = Some(Box::pin(async move {
                     let permit = shared.pool_limit.acquire(&lu).await;
                     // Use a separate task, so that a call that hangs in librbd keeps its semaphore permit. This bounds
@@ -329,7 +329,7 @@ impl Task {
         let lu = self.current().lu;
         let _permit = self.shared.pool_limit.acquire(&lu).await;
         let owns = match &held.image {
-            Some(image) => matches!(image.is_lock_owner().await, Ok(true)),
+            Some(image) => matches!(lock::is_held(&**image, &held.holder.addr).await, Ok(true)),
             None => true,
         };
         if unit.was_lost(epoch) || !owns {

@@ -16,7 +16,8 @@
 //!   once the image is open here, without the lock, so a daemon that cannot open the image never takes the LU away.
 //! * An image that was opened before a fence is refreshed after it and before the lock is acquired. The fenced client
 //!   may have changed the image (size, snapshots) without sending a notification.
-//! * A lock is only broken if its holder is fenced permanently. Clients that do not belong to LUS are left alone.
+//! * A lock is only broken if its holder is fenced permanently. A client that does not belong to LUS is never
+//!   fenced. It is asked for the lock only if it has taken it between two owners (see [`Succession`]).
 //! * The LU is only served if the lock was acquired under this record and librbd confirms that we own it.
 
 use lus_map::{ClientAddr, Epoch, Fenced, Holder, LuRecord, LuState};
@@ -59,6 +60,23 @@ pub enum LockerStatus {
     Leaving,
     /// A client that does not belong to LUS. Never fenced.
     Foreign,
+    /// A client that does not belong to LUS, and has agreed to release the lock.
+    Releasing,
+}
+
+/// Whether this daemon directly follows another owner of the LU. Only then does it ask a client outside LUS for the
+/// lock. Otherwise that client was there first, and may be a running VM or a rollback that must not be interrupted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Succession {
+    /// The LU record has not been read since the LU was placed here.
+    Unknown,
+    /// A handover, a failover or a reopen.
+    Direct,
+    /// The LU is new, or was out of service.
+    Interrupted,
+    /// Like `Interrupted`, and a client outside LUS has the lock. The record is not claimed meanwhile, because the next
+    /// daemon would take this one for an owner.
+    Blocked,
 }
 
 /// The facts gathered so far during one attempt to acquire an LU.
@@ -91,9 +109,8 @@ pub struct Facts {
     /// True if a lock holder that was expected to unlock shortly ([`Leaving`](LockerStatus::Leaving)) did not do so in
     /// time.
     pub unlock_overdue: bool,
-    /// True while hosts should wait, instead of getting an error, for a client outside LUS
-    /// ([`Foreign`](LockerStatus::Foreign)) to release the exclusive lock.
-    pub awaits_foreign: bool,
+    /// Whether a client outside LUS may be asked for the lock.
+    pub succession: Succession,
     /// True once `rbd_lock_acquire` has succeeded.
     pub acquired: bool,
     /// True once the OSD has confirmed that we own the lock.
@@ -128,8 +145,8 @@ pub enum Step {
     LookUp(ClientAddr),
     /// Wait briefly for this client to release the exclusive lock. If it does not, it is fenced.
     AwaitUnlock(LockHolder),
-    /// Wait briefly for this client, which does not belong to LUS, to release the exclusive lock.
-    AwaitForeign(LockHolder),
+    /// Ask this client, which does not belong to LUS, to release the exclusive lock.
+    RequestLock(LockHolder),
     /// Break the exclusive lock that this fenced client holds.
     Break(LockHolder),
     /// Acquire the exclusive lock (`rbd_lock_acquire`).
@@ -204,7 +221,7 @@ impl Facts {
             lockers: None,
             standing: None,
             unlock_overdue: false,
-            awaits_foreign: false,
+            succession: Succession::Unknown,
             acquired: false,
             confirmed: false,
         }
@@ -261,6 +278,7 @@ impl Facts {
     /// Returns the next step towards entering this daemon as the owner in the LU record.
     fn claim(&self, record: &LuRecord) -> Step {
         let next = match record.state.holder() {
+            None if let Some(step) = self.recheck_foreign_lock() => return step,
             None => record.claim(&self.me),
             // The LU record names our own RADOS client, either after a write with an unknown outcome, or because the LU
             // was lost and the client was not replaced. We must not fence our own client, so pass a dummy fence.
@@ -292,6 +310,19 @@ impl Facts {
         }
     }
 
+    /// If a client outside LUS has blocked the last attempt, returns the next step until that client is known to be gone.
+    fn recheck_foreign_lock(&self) -> Option<Step> {
+        if self.succession != Succession::Blocked {
+            return None;
+        }
+        match (self.prepare(), &self.lockers) {
+            (Step::AwaitRelease, None) => Some(Step::ListLockers),
+            (Step::AwaitRelease, Some(lockers)) => Some(self.handle_locker(lockers.first()?))
+                .filter(|step| matches!(step, Step::LookUp(_) | Step::Wait(_))),
+            (step, _) => Some(step),
+        }
+    }
+
     /// Returns the next step that can be done while the previous owner still has the LU: open and check the image, then
     /// wait for the release.
     fn prepare(&self) -> Step {
@@ -318,13 +349,20 @@ impl Facts {
             Some(LockerStatus::Abandoned) => Step::Fence(addr.clone()),
             Some(LockerStatus::Leaving) if self.unlock_overdue => Step::Fence(addr.clone()),
             Some(LockerStatus::Leaving) => Step::AwaitUnlock(locker.clone()),
-            Some(LockerStatus::Foreign) if self.awaits_foreign => Step::AwaitForeign(locker.clone()),
+            Some(LockerStatus::Releasing) => Step::Acquire,
+            Some(LockerStatus::Foreign) if self.succession == Succession::Direct => {
+                Step::RequestLock(locker.clone())
+            }
             Some(LockerStatus::Foreign) => Step::Wait(Obstacle::ForeignHolder(locker.clone())),
         }
     }
 
     /// Stores the LU record after a read or a compare-and-set.
     pub fn note_record(&mut self, record: Option<LuRecord>) {
+        if self.succession == Succession::Unknown {
+            let has_owner = record.as_ref().is_some_and(|record| record.state.holder().is_some());
+            self.succession = if has_owner { Succession::Direct } else { Succession::Interrupted };
+        }
         self.record = Some(record);
         self.holder_lives = None;
     }

@@ -25,6 +25,7 @@ use parking_lot::Mutex;
 
 use super::clients::{ClientError, DataClient};
 use super::images::{ImageUnavailable, check_image, pool_of};
+use super::lock;
 use super::probe::{ROLLBACK, option_reason, quarantine_reason};
 use super::single_flight::SingleFlight;
 use super::{BlocklistExpiry, Header, Inspection, OpenImage, Opened, PingReply, Rados, RadosClient, Updates};
@@ -229,6 +230,7 @@ impl RadosClient for CephClient {
             };
             Ok(Ok(Opened {
                 image: Box::new(CephImage {
+                    client: self.addr.clone(),
                     image,
                     pool,
                     object_map,
@@ -250,6 +252,7 @@ impl RadosClient for CephClient {
 }
 
 struct CephImage {
+    client: ClientAddr,
     image: Image,
     pool: Pool,
     /// Name of the object map's RADOS object, if the feature is enabled.
@@ -322,6 +325,8 @@ impl OpenImage for CephImage {
     fn snapshots(&self, control: &dyn RadosClient) -> Option<Box<dyn ImageSnapshots>> {
         let control = control.cluster().unwrap_or(self.pool.cluster()).clone();
         Some(Box::new(CephSnapshots {
+            client: self.client.clone(),
+            header: self.header(),
             image: self.image.clone(),
             pool: self.pool.clone(),
             space: self.space.clone(),
@@ -331,6 +336,8 @@ impl OpenImage for CephImage {
 }
 
 struct CephSnapshots {
+    client: ClientAddr,
+    header: Arc<dyn Header>,
     control: Cluster,
     image: Image,
     pool: Pool,
@@ -413,7 +420,9 @@ impl ImageSnapshots for CephSnapshots {
     }
 
     fn is_lock_owner(&self) -> Boxed<'_, Result<bool, Error>> {
-        Box::pin(self.image.is_lock_owner())
+        Box::pin(async {
+            Ok(self.image.is_lock_owner().await? || lock::is_listed(&*self.header, &self.client).await?)
+        })
     }
 }
 
@@ -463,6 +472,10 @@ impl Header for CephHeader {
 
     fn watchers(&self) -> Boxed<'_, Result<Vec<String>, Error>> {
         Box::pin(self.pool.list_watchers(&self.object))
+    }
+
+    fn request_lock(&self) -> Boxed<'_, Result<bool, Error>> {
+        Box::pin(lock::request(&self.pool, &self.object))
     }
 
     fn break_lock<'a>(&'a self, locker: &'a LockHolder) -> Boxed<'a, Result<(), Error>> {

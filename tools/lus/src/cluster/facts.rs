@@ -117,7 +117,7 @@ async fn facts(map: &LusMap, lu: &Lu, pool: Option<TimedPool>, record: Option<Lu
             facts.size = size;
             facts.copy = copy;
             if let Ok(locks) = locks {
-                facts.state = state.with_locks(facts.record.as_ref(), &locks);
+                facts.state = state.with_locks(facts.record.as_ref(), &locks).with_foreign_lock(lu, &locks);
                 facts.locks = locks;
             }
         }

@@ -149,7 +149,7 @@ pub(super) async fn info(session: &Session, name: &LuName) -> Result<Reply> {
     let (image_status, locks) = inspected.unwrap_or((ImageStatus::Unresponsive, Vec::new()));
     let state = State::of(map, lu, record.as_ref());
     let state = match &image_status {
-        ImageStatus::Opened { .. } => state.with_locks(record.as_ref(), &locks),
+        ImageStatus::Opened { .. } => state.with_locks(record.as_ref(), &locks).with_foreign_lock(lu, &locks),
         ImageStatus::Unresponsive => state.with_unresponsive_pool(),
         ImageStatus::None | ImageStatus::Missing { .. } => state,
     };

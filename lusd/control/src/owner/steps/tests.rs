@@ -179,13 +179,14 @@ fn takeover_acquires_a_free_image_lock_but_breaks_a_held_one_only_after_its_hold
 }
 
 #[test]
-fn takeover_waits_for_a_non_lus_client_to_release_the_lock_and_never_breaks_it() {
-    let mut f = Facts { image: Some(GOOD), lockers: Some(vec![locker(1)]), awaits_foreign: true, ..ours() };
+fn takeover_asks_a_non_lus_client_to_release_the_lock_and_never_breaks_it() {
+    let mut f =
+        Facts { image: Some(GOOD), lockers: Some(vec![locker(1)]), succession: Succession::Direct, ..ours() };
     assert_eq!(f.next(), Step::LookUp(addr(1)));
     f.note_standing(LockerStatus::Foreign);
-    assert_eq!(f.next(), Step::AwaitForeign(locker(1)));
+    assert_eq!(f.next(), Step::RequestLock(locker(1)));
     assert!(f.next().is_cancellable() && !f.next().calls_librbd());
-    let overdue = Facts { awaits_foreign: false, unlock_overdue: true, ..f.clone() };
+    let overdue = Facts { succession: Succession::Interrupted, unlock_overdue: true, ..f.clone() };
     assert_eq!(overdue.next(), Step::Wait(Obstacle::ForeignHolder(locker(1))));
 
     f.note_unlocked();
@@ -387,7 +388,7 @@ impl ModelDaemon {
                 world.open.insert(me);
                 return Some(Progress::Serves);
             }
-            Step::AwaitForeign(_) => return Some(Progress::Waits),
+            Step::RequestLock(_) => return Some(Progress::Waits),
             Step::Wait(obstacle) => {
                 assert!(self.foreign.is_some(), "{obstacle}");
                 return Some(Progress::Waits);

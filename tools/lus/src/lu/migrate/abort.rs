@@ -183,7 +183,7 @@ impl Step<'_> {
         image::check_options(&self.from, &old_name, Some(&old)).await?;
         if !really && disk.map.all_luns().any(|mapping| mapping.lu == disk.lu.id) {
             let why = format!(
-                "hosts cannot use {name} while its changes are copied back. They wait for 15 s, and then get I/O errors until the copy is \
+                "hosts cannot use {name} while its changes are copied back. They wait, and may time out before the copy is \
                  complete. Unmount a large disk first, then pass --yes-i-really-mean-it"
             );
             return Err(Failure::new(Errno::EPERM, why));
