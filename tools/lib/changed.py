@@ -124,6 +124,7 @@ WRITTEN_FOR: tuple[tuple[tuple[str, ...], tuple[str, ...]], ...] = (
     (("tools/lus/src/lu/clone.rs",), ("qa clone-object-size",)),
     (("lusd/nvme/src/copy.rs", "lusd/nvme/src/queue/copy.rs", "qa/lib/nvme_linux/copies.py"), ("suite nvme copy",)),
     (("lusd/control/src/owner*", "lusd/control/src/rados*", "tools/lus/src/lu/migrate*"), ("qa quarantine",)),
+    (("lusd/control/src/recovery.rs", "lusd/control/src/map/leader*", "lusd/control/src/rados/lock.rs"), (*OWNERSHIP, "qa outage-end", "qa partitions")),
     (("lusd/control/src/rados/pool_usage*", "lusd/control/src/owner/pool_semaphore*", "lusd/control/src/rados/clients*"), ("qa one-pool-hangs",)),
     (("lusd/nvme-tcp/src/admin/discovery.rs", "qa/lib/nvme_linux/stas.py", "qa/lib/vm/extras.py"), ("suite nvme stas",)),
     (("tools/lus/src/access/lun/*", "qa/lib/pod_disks/*", "doc/hosts/kubernetes.md"), ("qa pod-disks",)),

@@ -49,6 +49,7 @@ mod peer_session;
 mod portals;
 mod process;
 mod rados;
+mod recovery;
 mod reservations;
 mod reserve;
 mod rules;
