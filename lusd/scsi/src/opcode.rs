@@ -15,6 +15,8 @@ const SYNCHRONIZE_CACHE_10: u8 = 0x35;
 const WRITE_SAME_10: u8 = 0x41;
 const UNMAP: u8 = 0x42;
 const MODE_SENSE_10: u8 = 0x5a;
+const RESERVE_10: u8 = 0x56;
+const RELEASE_10: u8 = 0x57;
 const PERSISTENT_RESERVE_IN: u8 = 0x5e;
 const PERSISTENT_RESERVE_OUT: u8 = 0x5f;
 const EXTENDED_COPY: u8 = 0x83;
@@ -106,9 +108,9 @@ pub fn is_trim(cdb: &[u8]) -> bool {
     }
 }
 
-/// Returns true for PERSISTENT RESERVE OUT, RESERVE (6) and RELEASE (6).
+/// Returns true for PERSISTENT RESERVE OUT, and for RESERVE and RELEASE (6) and (10).
 pub fn changes_reservation(cdb: &[u8]) -> bool {
-    matches!(cdb, [PERSISTENT_RESERVE_OUT | RESERVE_6 | RELEASE_6, ..])
+    matches!(cdb, [PERSISTENT_RESERVE_OUT | RESERVE_6 | RELEASE_6 | RESERVE_10 | RELEASE_10, ..])
 }
 
 /// Returns true for REPORT LUNS.
