@@ -215,7 +215,8 @@ impl IoQueue {
         let mut tasks: Vec<TaskInfo> = proto.tasks().collect();
         let mut kept = tasks.len();
         if self.starves_a_namespace(proto, now) {
-            tasks.sort_unstable_by_key(|task| task.command_sn.0);
+            // The commands that the host would not repeat are the last to go.
+            tasks.sort_unstable_by_key(|task| (proto.is_repeated_by_host(task.tag), task.command_sn.0));
             kept = kept.min(proto.command_window() as usize / 2);
         }
         for (rank, task) in tasks.into_iter().enumerate() {

@@ -324,3 +324,19 @@ fn copy_waits_without_a_limit() {
         assert_holds(&mut host, 0, &data);
     }
 }
+
+#[test]
+fn full_queue_gives_up_writes_before_a_copy() {
+    let fabric = fabric();
+    let mut host = fabric.host(OWNER);
+    store(&mut host, 1, 4096, &[1; 4096]);
+    fabric.cluster.hang.begin(0..1 << 20);
+    for lba in 0..126 {
+        host.submit(write(lba, &[2; 512]));
+    }
+    let id = host.submit(Request::copy(1, 200, &[(1, 4096, 8)]));
+    host.stay(15);
+    assert!(host.io.queue.responses.iter().any(|response| response.status >> 8 == 3));
+    fabric.cluster.end_hang(OWNER);
+    assert_eq!(host.wait(id).status, 0);
+}
