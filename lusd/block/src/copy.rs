@@ -4,7 +4,8 @@
 //! Each chunk passes the gate (ownership and range lock check) of the source LU and then that of the destination.
 //! A copy therefore blocks other commands only on the chunk being written, and waits like any other
 //! command. Because a copy can run for a long time, it is aborted when its initiator is gone ([`CopyJob::check_alive`])
-//! and paused while the initiator is unresponsive ([`CopyJob::is_heard`]).
+//! and paused while the initiator is unresponsive ([`CopyJob::is_heard`]). It fails rather than overwrite what its host
+//! has written meanwhile.
 
 pub mod abort;
 mod addressed;
@@ -12,6 +13,7 @@ mod chunks;
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
+use std::convert::Infallible;
 use std::fmt::Debug;
 use std::pin::Pin;
 use std::rc::Rc;
@@ -36,9 +38,10 @@ use crate::gate::stall::StallDetector;
 use crate::gate::{EnterError, Permit};
 use crate::job::{Failure, Steps, leave};
 use crate::lu::Unit;
+use crate::memory::Charge;
 use crate::qos::{Account, Cost};
 use crate::shard::in_flight::JobRegistration;
-use crate::stale::{Check, User};
+use crate::stale::{Check, UsedBy, User};
 use crate::work::TaskStamp;
 
 /// Polling interval while an EXTENDED COPY waits for an LU to accept I/O again, for QoS admission, or for input from a
@@ -72,6 +75,8 @@ pub trait RemoteAccess: Debug {
     /// Executes a read, write, write-zeroes or flush on the LU's owner. When the future resolves, the owner has either
     /// completed or abandoned the step.
     fn execute<'a>(&'a self, unit: &'a Arc<Unit>, step: Primitive) -> StepFuture<'a>;
+    /// Asks the LU's owner to [watch](crate::stale::UseHistory::watch_destination) `blocks`, and does not wait for it.
+    fn watch_destination(&self, unit: &Arc<Unit>, blocks: Range);
 }
 
 /// The source or destination LU of a copy.
@@ -129,8 +134,10 @@ pub struct CopyJob<'a> {
     pub abort: &'a CopyAbort,
     /// The command's timestamps, and the counter values from its arrival that reveal a later reset or abort.
     pub entry: TaskStamp,
-    /// The most bytes of a chunk. The copy has this much buffer memory.
-    pub chunk_bytes: u64,
+    /// Tries to reserve the buffer memory for one chunk. Its size limits the chunks.
+    pub charge: &'a dyn Fn() -> Option<Charge>,
+    /// The age from which the host may have timed the copy out.
+    pub stall_bound: Duration,
     /// Checks before each chunk whether the copy may continue; an error ends the copy. Must fail once the initiator is
     /// gone or the shard's thread has stalled.
     pub check_alive: &'a dyn Fn() -> Result<(), Failure>,
@@ -149,17 +156,50 @@ impl CopyJob<'_> {
     pub async fn run(&self, copy: &ExtendedCopy, units: &[Option<CopyTarget>]) -> Result<(), Failure> {
         let logical: Vec<Option<&LogicalUnit>> =
             units.iter().map(|target| target.as_ref().map(|target| &target.unit.scsi)).collect();
+        tokio::select! {
+            biased;
+            result = self.segments(copy, units, &logical) => result,
+            never = self.watch_destinations(copy, units, &logical) => match never {},
+        }
+    }
+
+    /// Has the destinations of a slow copy watched, so that its host's writes to other blocks do not fail it.
+    async fn watch_destinations(
+        &self,
+        copy: &ExtendedCopy,
+        units: &[Option<CopyTarget>],
+        logical: &[Option<&LogicalUnit>],
+    ) -> Infallible {
+        loop {
+            tokio::time::sleep(self.stall_bound / 3).await;
+            for step in (0..copy.segments()).filter_map(|at| copy.segment(at, logical).ok().flatten()) {
+                let Some(CopyTarget { unit, user, remote, .. }) = &units[step.destination] else { continue };
+                match remote {
+                    Some(remote) if remote.is_remote(unit) => remote.watch_destination(unit, step.to),
+                    _ => unit.uses.watch_destination(user, step.to, clock::now()),
+                }
+            }
+        }
+    }
+
+    async fn segments(
+        &self,
+        copy: &ExtendedCopy,
+        units: &[Option<CopyTarget>],
+        logical: &[Option<&LogicalUnit>],
+    ) -> Result<(), Failure> {
+        let buffer = self.wait_for_memory().await?;
         // The LUs that the copy has read and written. A repetition must not find other data in a source.
         let (mut read, mut written) = (BTreeSet::new(), BTreeSet::new());
         for at in 0..copy.segments() {
-            if let Some(step) = copy.segment(at, &logical).map_err(Failure::Check)? {
+            if let Some(step) = copy.segment(at, logical).map_err(Failure::Check)? {
                 let (Some(source), Some(destination)) = (&units[step.source], &units[step.destination])
                 else {
                     unreachable!("a segment with a unit that cannot be reached")
                 };
                 read.insert(source.unit.id);
                 written.insert(destination.unit.id);
-                match self.segment(copy, &step, source, destination).await {
+                match self.segment(copy, &step, source, destination, buffer.bytes() as u64).await {
                     Err(Failure::Moved) if !read.is_disjoint(&written) => {
                         return Err(Failure::Check(Fault::CopyAborted.into()));
                     }
@@ -177,9 +217,10 @@ impl CopyJob<'_> {
         step: &CopyStep,
         source: &CopyTarget,
         destination: &CopyTarget,
+        chunk_bytes: u64,
     ) -> Result<(), Failure> {
         let backward = Arc::ptr_eq(&source.unit, &destination.unit) && step.to.offset > step.from.offset;
-        for from in chunks(step.from, source.unit.scsi.limits().object_bytes, self.chunk_bytes, backward) {
+        for from in chunks(step.from, source.unit.scsi.limits().object_bytes, chunk_bytes, backward) {
             let read = Primitive::Read { offset: from.offset, len: from.len as usize };
             let data = self.step(source, from, read).await?;
             let offset = step.to.offset + (from.offset - step.from.offset);
@@ -253,6 +294,9 @@ impl CopyJob<'_> {
             self.wait_for_initiator().await?;
             tokio::time::sleep(HELD_RETRY).await;
         }
+        if op.read_len() == 0 {
+            unit.uses.record_write(&target.user, &[range], target.arrival.time);
+        }
         let Some(mut permit) = self.enter(target, range).await? else {
             return Ok(StepOutcome::NotServed);
         };
@@ -276,6 +320,12 @@ impl CopyJob<'_> {
                 Ok(StepOutcome::NotServed)
             };
         }
+        if admitted.modifies()
+            && let Err(failure) = self.check_not_overtaken(target, range)
+        {
+            leave(unit, permit, None)?;
+            return Err(failure);
+        }
         let _listed = admitted.modifies().then(|| (self.list_write)(unit, range));
         let result = self.steps.perform(unit, permit.epoch(), op).await;
         leave(unit, permit, result.as_ref().err().copied())?;
@@ -283,6 +333,26 @@ impl CopyJob<'_> {
             Ok(data) => Ok(StepOutcome::Done(data)),
             Err(BackendError::NoSpace) => Ok(StepOutcome::NoRoom),
             Err(error) => Err(Failure::Check(aborted(error))),
+        }
+    }
+
+    /// Fails if the host may have timed the copy out and written to `range`, which the caller has locked.
+    fn check_not_overtaken(&self, target: &CopyTarget, range: Range) -> Result<(), Failure> {
+        match target.unit.uses.written_since(&target.user, &[range], target.arrival.time + self.stall_bound) {
+            UsedBy::Nobody => Ok(()),
+            UsedBy::OtherOwner => Err(Failure::Moved),
+            _ => Err(Failure::Check(Fault::CopyAborted.into())),
+        }
+    }
+
+    async fn wait_for_memory(&self) -> Result<Charge, Failure> {
+        let mut backoff = BACKOFF;
+        loop {
+            if let Some(charge) = (self.charge)() {
+                return Ok(charge);
+            }
+            self.wait_for_initiator().await?;
+            backoff.sleep().await;
         }
     }
 

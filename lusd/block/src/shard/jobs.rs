@@ -47,8 +47,8 @@ pub struct CopyRequest {
     pub owner: Option<Rc<dyn RemoteAccess>>,
     /// Stops the copy when its task is aborted.
     pub abort: Rc<CopyAbort>,
-    /// Buffer memory for one chunk, held until the copy ends. Its size limits the chunks.
-    pub charge: Charge,
+    /// See [`CopyJob::charge`].
+    pub charge: Box<dyn Fn() -> Option<Charge>>,
 }
 
 impl Shard {
@@ -267,7 +267,8 @@ impl Shard {
                 owner: owner.as_deref(),
                 abort: &abort,
                 entry,
-                chunk_bytes: charge.bytes() as u64,
+                charge: &*charge,
+                stall_bound: shard.service.stall_bound,
                 check_alive: &check_alive,
                 is_heard: &is_heard,
             };
@@ -282,7 +283,6 @@ impl Shard {
                     Err(_) => Err(Fault::CopyAborted.into()),
                 });
             }
-            drop(charge);
             let outcome = result.map_or_else(Outcome::from, |()| Outcome::Done(Ok(Bytes::new())));
             inbox.push(tag, outcome);
         });

@@ -1,6 +1,8 @@
 //! Records when each session last used an LU. Each connection writes only its own entry, and only a late change reads
 //! the others.
 
+mod copies;
+
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicU64};
@@ -36,6 +38,8 @@ pub struct UseHistory {
     state: Mutex<State>,
     /// True while `state` has watches.
     is_watched: AtomicBool,
+    /// True while `state` has destinations of copies.
+    has_destinations: AtomicBool,
 }
 
 /// All times are results of [`timestamp`], or 0 for never.
@@ -47,6 +51,7 @@ struct State {
     served_since: u64,
     entries: Vec<Arc<Entry>>,
     watches: Vec<Arc<Watch>>,
+    destinations: Vec<copies::Destination>,
 }
 
 /// Collects the uses of the blocks of a waiting change. If there is none, executing the change later has the same result
@@ -75,6 +80,7 @@ struct Entry {
     session: u128,
     origin: Instant,
     last_use: AtomicU64,
+    last_write: AtomicU64,
 }
 
 impl Entry {
@@ -114,7 +120,12 @@ impl User {
 
 impl Default for UseHistory {
     fn default() -> Self {
-        Self { origin: clock::now(), state: Mutex::default(), is_watched: false.into() }
+        Self {
+            origin: clock::now(),
+            state: Mutex::default(),
+            is_watched: false.into(),
+            has_destinations: false.into(),
+        }
     }
 }
 
@@ -176,7 +187,13 @@ impl UseHistory {
         for entry in entries.extract_if(.., |entry| is_closed(entry)).take(excess) {
             *unknown_until = entry.last_use.load(SeqCst).max(*unknown_until);
         }
-        let entry = Arc::new(Entry { host: host.into(), session, origin: self.origin, last_use: 0.into() });
+        let entry = Arc::new(Entry {
+            host: host.into(),
+            session,
+            origin: self.origin,
+            last_use: 0.into(),
+            last_write: 0.into(),
+        });
         entries.push(entry.clone());
         User(entry)
     }

@@ -25,10 +25,10 @@ use lusd_block::shard::inbox::ForwardOutcome;
 use lusd_block::stale::Proof;
 use lusd_sam::{Cdb, Command, CommandResult, Residual, TaskAttribute};
 use lusd_scsi::opcode::BlockCommand;
-use lusd_scsi::{Fault, Lun, SenseData, SenseKey, Status, UnitAttention};
+use lusd_scsi::{AccessState, Fault, Lun, Range, SenseData, SenseKey, Status, UnitAttention};
 
 use super::forwarder::{ForwardedCommand, Forwarder, is_remote};
-use super::wire::take_report;
+use super::wire::{COPY_MOVED, COPY_OVERTAKEN, take_report};
 
 /// WRITE SAME length that every LU accepts, however slow its backend is.
 const SAME_BYTES_MIN: u64 = 64 << 10;
@@ -115,10 +115,11 @@ impl RemoteLu {
             ForwardOutcome::ExecuteLocally
             | ForwardOutcome::NoOwner
             | ForwardOutcome::Expired
+            | ForwardOutcome::NotReady(AccessState::Standby)
             | ForwardOutcome::Overtaken => {
                 return Ok(ControlFlow::Break(StepOutcome::NotServed));
             }
-            // The owner is cut off from this daemon, or needs an administrator.
+            // The LU needs an administrator, or its owner cannot check a late write.
             ForwardOutcome::NotReady(_) => return Err(Failure::Check(Fault::CopyTargetNotReachable.into())),
             ForwardOutcome::Cancelled => return Err(Failure::Aborted),
             ForwardOutcome::Lost => return Err(Failure::Revoked),
@@ -126,6 +127,7 @@ impl RemoteLu {
         // An owner before 0.7 sends no report, and shows a reset only by its unit attention.
         let report = take_report(&mut answer).inspect(|report| _ = unit.learn_barriers(*report));
         let is_reset = report.is_none() && is_reset_attention(&answer.sense);
+        let is = |fault: Fault| retryable_sense(&answer.sense).is_some_and(|it| it.has_code(fault.code()));
         match if is_reset { StepStatus::Failed } else { classify(&answer) } {
             StepStatus::Good if answer.data.len() == wanted && answer.residual == Residual::None => {
                 Ok(ControlFlow::Continue(answer.data))
@@ -137,6 +139,8 @@ impl RemoteLu {
                 self.same_bytes.set(SAME_BYTES_MIN);
                 Ok(ControlFlow::Break(StepOutcome::Retry))
             }
+            _ if is(COPY_MOVED) => Err(Failure::Moved),
+            _ if is(COPY_OVERTAKEN) => Err(Failure::Check(Fault::CopyAborted.into())),
             _ => Err(Failure::Check(Fault::ThirdPartyDeviceFailure.into())),
         }
     }
@@ -194,6 +198,10 @@ impl RemoteAccess for RemoteLu {
 
     fn execute<'a>(&'a self, unit: &'a Arc<Unit>, step: Primitive) -> StepFuture<'a> {
         Box::pin(self.execute_step(unit, step))
+    }
+
+    fn watch_destination(&self, unit: &Arc<Unit>, blocks: Range) {
+        tokio::task::spawn_local(self.forwarder.clone().watch_destination(unit.clone(), self.lun, blocks));
     }
 }
 

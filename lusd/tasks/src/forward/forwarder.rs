@@ -22,7 +22,7 @@ use lusd_block::stale::{Proof, is_older};
 use lusd_block::waiters::Urgency;
 use lusd_common::clock;
 use lusd_sam::{Cdb, Command, CommandResult, TaskAttribute, TmfFunction};
-use lusd_scsi::{AccessState, SenseData, Status, opcode};
+use lusd_scsi::{AccessState, Range, SenseData, SenseKey, Status, opcode};
 use tokio::sync::{Notify, oneshot};
 use tokio::task::JoinSet;
 
@@ -31,6 +31,7 @@ use super::role::RoleAttempts;
 use super::router::SharedRouter;
 use super::wire::{
     ForwardHeader, NOT_HERE, NOT_WRITER, UNCONFIRMED, is_attention, is_copy_isid, is_returned, take_report,
+    watch_cdb,
 };
 use crate::controller::Controller;
 use crate::registry::PortEpoch;
@@ -97,6 +98,8 @@ struct OwnerCache {
     needs_intervention: Cell<Option<Instant>>,
     /// The first and the latest time at which a waiting command has found that no failover is under way.
     obstructed: Cell<Option<(Instant, Instant)>>,
+    /// The last owner that was asked to watch the destination of a copy, and whether it can. One before 0.10 cannot.
+    checks_copies: RefCell<Option<(InstanceKey, bool)>>,
     found: Notify,
     role: RoleAttempts,
 }
@@ -276,6 +279,9 @@ impl Forwarder {
             if !is_repeatable && unit.barriers.has_reset_since(forwarded.arrival) {
                 return ForwardOutcome::Cancelled;
             }
+            if !is_repeatable && let Some(outcome) = self.hold_late_copy(&owner, &forwarded) {
+                return outcome;
+            }
             // An owner before 0.6 would not let a read with an old proof wait at its gate.
             let proof = if is_repeatable { Proof::acknowledged(clock::now()) } else { proof };
             if proof.is_confirmation && self.router.ignores_confirmed_flag(&owner) {
@@ -303,6 +309,64 @@ impl Forwarder {
                 Reply::Lost if is_repeatable => self.forget(unit, &owner),
                 Reply::Lost => return ForwardOutcome::Lost,
             }
+        }
+    }
+
+    /// Returns the outcome of a late copy's write, unless `owner` is known to check it against its host's newer writes.
+    fn hold_late_copy(
+        self: &Rc<Self>,
+        owner: &InstanceKey,
+        write: &ForwardedCommand,
+    ) -> Option<ForwardOutcome> {
+        let ForwardedCommand { unit, command, arrival, .. } = write;
+        if !is_copy_isid(self.login.isid) || !is_older(arrival.time, STALL_BOUND, clock::now()) {
+            return None;
+        }
+        let failure = ForwardOutcome::NotReady(AccessState::Unavailable);
+        // The owner's clock cannot express an arrival before its start.
+        if self.router.aborts_silently(owner) || self.owner_time(owner, arrival.time) == Some(None) {
+            return Some(failure);
+        }
+        if let Some((daemon, checks)) = &*self.owner_cache(&unit.id).checks_copies.borrow()
+            && daemon == owner
+        {
+            return (!checks).then_some(failure);
+        }
+        // The copy repeats its write, and then finds the response to this request.
+        tokio::task::spawn_local(self.clone().watch_destination(
+            unit.clone(),
+            command.lun,
+            Range { offset: 0, len: 0 },
+        ));
+        Some(ForwardOutcome::NoOwner)
+    }
+
+    /// Makes one attempt to have the LU's owner watch the destination of a copy.
+    pub(super) async fn watch_destination(self: Rc<Self>, unit: Arc<Unit>, lun: u64, blocks: Range) {
+        let Ok(Some(owner)) = tokio::time::timeout(PROBE_TIMEOUT, self.owner_of(&unit, lun)).await else {
+            return;
+        };
+        // An owner before 0.7 could respond with the unit attention that must end the copy.
+        let header = self.header(&owner, &unit, Proof::acknowledged(clock::now()));
+        let Some(header) = header.filter(|_| !self.router.aborts_silently(&owner)) else { return };
+        let (_, replied) = self.session(&owner).submit(Command {
+            lun,
+            cdb: Cdb::new(&watch_cdb(blocks)).expect("a short CDB"),
+            attribute: TaskAttribute::Simple,
+            reads: 0,
+            write_data: Bytes::new(),
+            note: Some(note(header)),
+        });
+        match replied.await {
+            Ok(Reply::Response(answer)) if answer.status != NOT_HERE => {
+                let checks = answer.status == Status::Good as u8;
+                if checks
+                    || SenseData::new(&answer.sense).is_some_and(|it| it.has_key(SenseKey::IllegalRequest))
+                {
+                    self.owner_cache(&unit.id).checks_copies.replace(Some((owner, checks)));
+                }
+            }
+            _ => self.forget(&unit, &owner),
         }
     }
 

@@ -8,7 +8,7 @@ use bytes::{Buf, BufMut};
 use lus_map::LuId;
 use lusd_block::barrier::BarrierReport;
 use lusd_sam::{CommandResult, NOTE_LEN, Note};
-use lusd_scsi::{SenseCode, SenseData, SenseKey, Status};
+use lusd_scsi::{Fault, Range, SenseCode, SenseData, SenseKey, Status};
 use uuid::Uuid;
 
 /// SCSI status that a daemon returns for a forwarded command whose LU it does not serve. The command was not started.
@@ -35,6 +35,30 @@ pub(crate) const CLEARED: SenseCode = SenseCode { key: SenseKey::AbortedCommand,
 pub(crate) fn is_returned(answer: &CommandResult, code: SenseCode) -> bool {
     answer.status == Status::Busy as u8
         && SenseData::new(&answer.sense).is_some_and(|sense| sense.has_code(code))
+}
+
+/// The owner's response to a copy's write if the host has written to the same blocks since the copy became late.
+pub(crate) const COPY_OVERTAKEN: Fault = Fault::CopyAborted;
+/// Like [`COPY_OVERTAKEN`], if the owner cannot tell because it is new.
+pub(crate) const COPY_MOVED: Fault = Fault::CopyTargetNotReachable;
+
+/// The vendor-specific operation code that asks an owner to watch the destination of a copy.
+const WATCH_OPCODE: u8 = 0xc2;
+
+/// Returns the CDB that asks an owner to watch `blocks`, the destination of one segment.
+pub(crate) fn watch_cdb(blocks: Range) -> [u8; 16] {
+    let mut cdb = [0; 16];
+    cdb[0] = WATCH_OPCODE;
+    cdb[2..10].copy_from_slice(&blocks.offset.to_be_bytes());
+    cdb[10..14].copy_from_slice(&(blocks.len as u32).to_be_bytes());
+    cdb
+}
+
+/// Decodes the result of [`watch_cdb`].
+pub(crate) fn watched_blocks(cdb: &[u8]) -> Option<Range> {
+    let (offset, rest) = cdb.strip_prefix(&[WATCH_OPCODE, 0])?.split_first_chunk()?;
+    let (offset, len) = (u64::from_be_bytes(*offset), u64::from(u32::from_be_bytes(*rest.first_chunk()?)));
+    offset.checked_add(len).map(|_| Range { offset, len })
 }
 
 /// The reserved ISID type (RFC 7143 11.12.5), which no host uses.

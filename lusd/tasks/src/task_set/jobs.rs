@@ -168,10 +168,13 @@ pub(super) fn start_copy(
     let nexus = luns.get_mapped(lun, unit).ok_or(Denial::Unmapped)?.nexus.handle();
     let lookup =
         |target: &Target| luns.iter().find(|(_, slot)| target.matches(&slot.unit.scsi, it_nexus.port()));
-    let units = copy.targets.iter().filter_map(lookup).map(|(_, slot)| &*slot.unit);
-    let charge = charge_chunk(&cx.memory.of(unit.data_pool()), units).ok_or(Refusal::Memory);
-    let charge = if cx.is_late(&stamp) { Err(Refusal::Late) } else { charge };
-    let charge = charge.inspect_err(|_| copy.record.end(Err(Fault::CopyAborted.into())))?;
+    if cx.is_late(&stamp) {
+        copy.record.end(Err(Fault::CopyAborted.into()));
+        return Err(Refusal::Late.into());
+    }
+    let units: Vec<_> = copy.targets.iter().filter_map(lookup).map(|(_, slot)| slot.unit.clone()).collect();
+    let share = Arc::clone(&cx.memory.of(unit.data_pool()));
+    let charge = Box::new(move || charge_chunk(&share, units.iter().map(|unit| &**unit)));
     let addressed = unit.clone();
     let abort = CopyAbort::new(unit.clone(), cx.inbox, move || {
         matches!(may_start(&addressed, &nexus, stamp.arrival, None), Err(Denial::Aborted { .. }))

@@ -15,6 +15,7 @@ use lusd_scsi::{BlockOp, NextStep, Parameters, Plan, ReserveRequest, SenseKey, S
 use super::context::TaskContext;
 use super::state::Tasks;
 use super::task::{End, Halt, Operation, State, Task, Wait};
+use crate::forward::wire::is_copy_isid;
 use crate::refusal::Refusal;
 
 /// Returns the state of a reservation command or an EXTENDED COPY that has just started.
@@ -155,8 +156,14 @@ impl Tasks {
             self.check_link(&task.stamp, cx)?;
         }
         self.check_late_changes(task, cx)?;
-        let (tag, is_late) = (task.tag, writes && self.needs_ruling(&task.stamp, cx));
+        let is_copy_write = writes && !self.nexus.faces_host() && is_copy_isid(self.nexus.initiator().isid);
+        let written = if is_copy_write { task.stamp.arrival.time } else { cx.now };
+        let late_copy = (is_copy_write && cx.is_overdue(written)).then(|| task.blocks());
+        let (tag, is_late) = (task.tag, late_copy.is_some() || writes && self.needs_ruling(&task.stamp, cx));
         let judge = || {
+            if let Some(blocks) = &late_copy {
+                self.judge_copy_write(slot, blocks, written + cx.stall_bound())?;
+            }
             if writes && self.lacks_role(slot, cx) {
                 return Err(Wait::Role.into());
             }
@@ -169,6 +176,9 @@ impl Tasks {
         let op = block_op_mut(&mut task.plan);
         if writes || Check::Reads.is_on() {
             slot.record_use(&self.nexus, || blocks_of(op), cx.now);
+        }
+        if writes {
+            slot.unit.uses.record_write(slot.user(&self.nexus), blocks_of(op), written);
         }
         let request = RequestRef { op, data: &mut task.data, charge: &mut task.charge, entry: &task.stamp };
         let version = task.unit.gate.version();

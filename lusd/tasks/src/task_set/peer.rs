@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use lusd_block::barrier::{Arrival, BarrierReport, may_start};
 use lusd_block::stale::{Check, Proof};
 use lusd_block::waiters::Urgency;
@@ -11,7 +12,7 @@ use lusd_scsi::{AccessState, opcode};
 use super::context::TaskContext;
 use super::state::Tasks;
 use super::task::{End, Halt, State, Task};
-use crate::forward::wire::{ForwardHeader, is_copy_isid};
+use crate::forward::wire::{ForwardHeader, is_copy_isid, watched_blocks};
 use crate::refusal::Refusal;
 use crate::writer::RoleRequest;
 
@@ -54,6 +55,11 @@ impl Tasks {
             && let Some(candidate) = self.candidate(self.slot(task)?, cx.service)
         {
             return Ok(Some(self.start_role_request(task, candidate, request, cx)));
+        }
+        if let Some(blocks) = watched_blocks(&task.cdb).filter(|_| is_copy_isid(self.nexus.initiator().isid))
+        {
+            task.unit.uses.watch_destination(self.slot(task)?.user(&self.nexus), blocks, cx.now);
+            return Err(End::Data(Bytes::new()).into());
         }
         self.check_order_from(cx.late_from(task.stamp.proof));
         self.plan_arrival(task, cx)?;

@@ -12,14 +12,14 @@ use lusd_block::stale::{Change, Check, LU_STATE, Proof, Ruling, UsedBy, blocks_o
 use lusd_block::work::TaskStamp;
 use lusd_common::clock;
 use lusd_sam::{TaskTag, Transport};
-use lusd_scsi::{Plan, Step};
+use lusd_scsi::{Plan, Range, Step};
 
 use super::context::TaskContext;
 use super::luns::Slot;
 use super::state::Tasks;
 use super::task::{End, Halt, State, Task, Wait};
 use super::waiting::SCAN_INTERVAL;
-use crate::forward::wire::is_copy_isid;
+use crate::forward::wire::{COPY_MOVED, COPY_OVERTAKEN, is_copy_isid};
 use crate::refusal::Refusal;
 
 impl Tasks {
@@ -62,6 +62,16 @@ impl Tasks {
             Ruling::Ask => Err(Wait::Host.into()),
             Ruling::Refuse => Err(Refusal::Late.into()),
             Ruling::Moved => Err(Refusal::Moved.into()),
+        }
+    }
+
+    /// Fails the write of another daemon's copy if its host may have written to `blocks` after `time`.
+    #[cold]
+    pub(super) fn judge_copy_write(&self, slot: &Slot, blocks: &[Range], time: Instant) -> Result<(), End> {
+        match slot.unit.uses.written_since(slot.user(&self.nexus), blocks, time) {
+            UsedBy::Nobody => Ok(()),
+            UsedBy::OtherOwner => Err(COPY_MOVED.into()),
+            _ => Err(COPY_OVERTAKEN.into()),
         }
     }
 

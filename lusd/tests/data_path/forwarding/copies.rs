@@ -243,13 +243,14 @@ fn copy_succeeds_while_its_source_or_destination_lu_is_handed_over_repeatedly() 
 }
 
 #[test]
-fn copy_waits_while_its_destination_has_no_owner_and_then_succeeds() {
-    let Fixture { cluster, second, mut host, .. } = Fixture::new(&limits());
+fn copy_waits_while_its_destination_has_no_owner_and_must_then_be_repeated() {
+    let Fixture { cluster, second, mut host, .. } = Fixture::new(&real_limits());
     let stopped = cluster.gateways[0].runtime.block_on(cluster.units[0].stop(AccessState::Standby));
     let tag = host.submit(&copy(&[&second[1], &cluster.units[1]], &[(8, 0, 0)]).on(1));
     stay(&mut host, 30);
     cluster.units[2].serve(cluster.next_epoch(), stopped.unwrap());
-    host.answer(tag).good();
+    assert_eq!(host.answer(tag).code(), (6, 0x2a, 6));
+    host.run(&copy(&[&second[1], &cluster.units[1]], &[(8, 0, 0)]).on(1)).good();
     host.clear_attentions(0);
     assert!(host.run(&Command::read(0, 8)).good().data == pattern(1, 4096));
 }
@@ -540,4 +541,69 @@ fn copies_in_opposite_directions_do_not_deadlock() {
             status => panic!("status {status}"),
         }
     }
+}
+
+/// The host sends no abort and goes on answering pings, as libiscsi does after a timeout.
+#[test]
+fn stalled_copy_fails_only_if_its_host_has_written_to_its_destination() {
+    // The copy runs on daemon `sent_to`, and its destination is on daemon 0.
+    for (at, sent_to) in [(0, 0), (2, 1)] {
+        for (block, is_copied) in [(100, false), (100, true), (108, false)] {
+            let Fixture { cluster, second, .. } = &Fixture::new(&real_limits());
+            let (mut host, units) = (cluster.gateways[at].session(), [&*second[1], &*cluster.units[1]]);
+            host.run(&write(8, 7).on(1)).good();
+            cluster.hang.begin(0..8 * 512);
+            let tag = host.submit(&copy(&units, &[(8, 0, 0), (8, 0, 100)]).on(sent_to));
+            stay(&mut host, 4);
+            if is_copied {
+                cluster.gateways[1].session().run(&copy(&units, &[(8, 8, 100)]).on(sent_to)).good();
+            } else {
+                host.run(&write(block, 7)).good();
+            }
+            stay(&mut host, 1);
+            cluster.end_hang(0);
+            let answer = host.answer(tag);
+            let found = host.run(&Command::read(block, 8)).good().data;
+            assert!(found == pattern(7, 4096), "overwritten: at {at}, sent to {sent_to}");
+            if block == 100 {
+                assert_eq!(answer.code(), (0x0a, 0, 0));
+            } else {
+                answer.good();
+            }
+        }
+    }
+}
+
+#[test]
+fn copy_waits_while_the_owner_of_its_destination_is_cut_off() {
+    let mut fixture = Fixture::new(&real_limits());
+    fixture.cluster.network.cut.store(true, SeqCst);
+    fixture.cluster.report_partition(true);
+    let tag = fixture.host.submit(&fixture.copy());
+    stay(&mut fixture.host, 12);
+    fixture.cluster.network.cut.store(false, SeqCst);
+    fixture.cluster.report_partition(false);
+    fixture.host.answer(tag).good();
+}
+
+#[test]
+fn copies_wait_for_memory() {
+    let mut limits = real_limits();
+    limits.buffers.connection = 2 << 20;
+    let Fixture { cluster, other: host, .. } = &mut Fixture::new(&limits);
+    host.run(&write(1000, 1)).good();
+    let held = cluster.gateways[0].runtime.block_on(cluster.units[0].gate.quiesce());
+    let units = [&*cluster.units[0]; 2];
+    let tags = [0, 8, 16, 24, 32, 40].map(|to| {
+        let mut command = copy(&units, &[(8, 1000, to)]);
+        // Each copy needs a list identifier of its own.
+        command.data[0] = to as u8;
+        host.submit(&command)
+    });
+    stay(host, 5);
+    drop(held);
+    for tag in tags {
+        host.answer(tag).good();
+    }
+    assert!(host.run(&Command::read(0, 48)).good().data == pattern(1, 4096).repeat(6));
 }
