@@ -26,7 +26,17 @@ pub(crate) struct Recovery {
     /// From this time on, a listed watch proves a recovery. An OSD lists the watches from before the outage until they
     /// time out.
     settled: Option<Instant>,
-    deadlines: BTreeMap<InstanceKey, Instant>,
+    /// The end of the last poll.
+    polled: Option<Instant>,
+    budgets: BTreeMap<InstanceKey, Budget>,
+}
+
+/// A daemon's time to reconnect. It runs while Ceph answers promptly. Further outages do not restart it, so they cannot
+/// postpone a failover forever.
+#[derive(Default)]
+struct Budget {
+    allowed: Duration,
+    used: Duration,
 }
 
 impl Recovery {
@@ -38,9 +48,13 @@ impl Recovery {
         now: Instant,
         healthy: Option<BTreeSet<InstanceKey>>,
     ) {
+        let passed = now - self.polled.replace(now).unwrap_or(asked);
         if let Some(healthy) = healthy.filter(|_| now - asked <= POLL_DURATION_MAX) {
             let is_settled = self.settled.is_none_or(|settled| asked >= settled);
-            self.deadlines.retain(|key, deadline| now < *deadline && !(is_settled && healthy.contains(key)));
+            self.budgets.retain(|key, budget| {
+                budget.used += passed;
+                budget.used < budget.allowed && !(is_settled && healthy.contains(key))
+            });
             (self.healthy, self.failing_since) = (healthy, None);
             return;
         }
@@ -49,16 +63,17 @@ impl Recovery {
             return;
         }
         for key in &self.healthy {
-            self.deadlines.entry(key.clone()).or_insert(now);
+            let budget = self.budgets.entry(key.clone()).or_default();
+            *budget = Budget { allowed: budget.allowed.saturating_sub(budget.used), used: Duration::ZERO };
         }
-        for deadline in self.deadlines.values_mut() {
-            *deadline = (now + reconnect_time(outage)).max(*deadline);
+        for budget in self.budgets.values_mut() {
+            budget.allowed = budget.allowed.max(reconnect_time(outage));
         }
         self.settled = Some(now + WATCH_TIMEOUT + LEASE_POLL_INTERVAL);
     }
 
     /// Returns whether a daemon was healthy before an outage, has not recovered since, and still has time for that.
-    pub(crate) fn is_pending(&self, key: &InstanceKey, now: Instant) -> bool {
-        self.deadlines.get(key).is_some_and(|deadline| now < *deadline)
+    pub(crate) fn is_pending(&self, key: &InstanceKey) -> bool {
+        self.budgets.contains_key(key)
     }
 }

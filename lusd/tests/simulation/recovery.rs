@@ -178,3 +178,17 @@ async fn outage_does_not_end_the_pause_of_a_migration() {
     sleep(12 * SECOND).await;
     assert!(world.nodes().iter().filter_map(|node| node.daemon()).any(|daemon| daemon.serves(0)));
 }
+
+#[tokio::test(flavor = "local", start_paused = true)]
+async fn repeated_stalls_do_not_postpone_a_failover_forever() {
+    for late in 0..3 {
+        let subject = outage(5, late).await;
+        for _ in 0..5 {
+            sleep(12 * SECOND).await;
+            subject.world.rados.stall(false);
+            sleep(5 * SECOND).await;
+            subject.world.rados.resume_osds();
+        }
+        assert!(!subject.daemon.is_up(&subject.world.map()), "daemon {late}");
+    }
+}

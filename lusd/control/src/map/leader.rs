@@ -284,7 +284,7 @@ impl Driver {
 
     /// Returns whether a daemon is running, and may only be slow to reconnect after an outage of Ceph.
     fn is_reconnecting(&self, key: &InstanceKey) -> bool {
-        self.recovery.as_ref().is_some_and(|recovery| recovery.is_pending(key, Instant::now()))
+        self.recovery.as_ref().is_some_and(|recovery| recovery.is_pending(key))
             && self.map.instance(&key.id, key.up_from).is_some_and(|daemon| daemon.state.is_up())
             && self
                 .links
