@@ -10,7 +10,7 @@ import time
 import qa
 
 CHAP_NAME = "model"
-# How long a command may be retried. The daemons report an error after 15 s, so this only guards against a hang.
+# How long a command may be retried. The daemons let a host wait without a limit, so this guards against a hang.
 RETRY_S = 90
 RETRY_PAUSE_S = 0.02
 CHUNK = 1 << 20

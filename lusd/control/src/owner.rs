@@ -55,12 +55,13 @@ mod serving;
 pub mod snapshots;
 mod standby;
 pub mod steps;
+mod succession;
 
 use attempt::{AcquireError, Held};
 pub use inspect::ServedClones;
 use standby::EarlyOpen;
 pub use standby::SuspectedDaemons;
-use steps::Succession;
+use succession::Succession;
 
 pub use self::pool_semaphore::PerPoolSemaphore;
 use crate::rados::{OpenImage, Rados};
@@ -332,8 +333,7 @@ impl Task {
                 if self.early.is_none() {
                     self.shared.crashes.forget(&lu.id);
                 }
-                self.succession =
-                    if wanted.lu.released { Succession::Interrupted } else { Succession::Unknown };
+                self.succession = Succession::Unknown;
                 self.clear_health_check();
                 self.release_claim(&wanted.lu, &mut client).await;
             }
@@ -357,11 +357,18 @@ impl Task {
             has_attempted = true;
             match self.try_acquire(&unit, &wanted.lu, &mut client).await {
                 Ok(held) => {
-                    (backoff, self.succession) = (RETRY, Succession::Direct);
+                    backoff = RETRY;
                     self.clear_health_check();
                     self.accept(&unit, true);
                     self.sync_geometry(&unit, &wanted.lu, &held);
+                    let addr = held.holder.addr.clone();
                     self.serve(&unit, &wanted.lu, held, &mut client).await;
+                    // A loss may have happened long before this daemon noticed it.
+                    self.succession = if self.dead == Some(addr) {
+                        Succession::Unknown
+                    } else {
+                        Succession::OwnedAt(Instant::now())
+                    };
                     unit = self.replace_if_stuck(unit, &wanted.lu).await;
                 }
                 Err(failure) => {
@@ -504,16 +511,6 @@ impl Task {
             .await
         };
         self.claimed = held.is_err();
-        match &held {
-            Err(failure)
-                if failure.code() == Code::ForeignHolder && self.succession != Succession::Direct =>
-            {
-                self.succession = Succession::Blocked;
-                self.release_claim(lu, client_watch).await;
-            }
-            Err(failure) if failure.needs_intervention() => self.succession = Succession::Interrupted,
-            _ => {}
-        }
         if let Err(failure) = &held
             && failure.needs_new_client()
         {

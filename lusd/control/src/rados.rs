@@ -104,6 +104,9 @@ pub trait RadosClient: Send + Sync + 'static {
     /// Reads the geometry of an LU's image without opening it, so other clients are unaffected.
     fn read_geometry(&self, lu: &Arc<Lu>) -> Boxed<'static, Result<Geometry, Error>>;
 
+    /// Lists the holders of the exclusive lock of an LU's image without opening it.
+    fn lockers<'a>(&'a self, lu: &'a Lu) -> Boxed<'a, Result<Vec<LockHolder>, Error>>;
+
     /// Opens an LU's image read-write.
     fn open<'a>(&'a self, lu: &'a Lu) -> Boxed<'a, Result<Result<Opened, ImageUnavailable>, Error>>;
 

@@ -220,6 +220,14 @@ impl RadosClient for SimClient {
         Box::pin(async move { env.query(client.submit(header(lu), move |_| Ok(geometry(lu)))).await })
     }
 
+    fn lockers<'a>(&'a self, lu: &'a Lu) -> Boxed<'a, Result<Vec<LockHolder>, Error>> {
+        let lu = lu_index(&lu.id);
+        Box::pin(async move {
+            let lock = self.client.submit(header(lu), move |state| Ok(state.images[lu].lock.clone()));
+            Ok(self.env.query(lock).await?.map(lock_holder).into_iter().collect())
+        })
+    }
+
     fn open<'a>(&'a self, lu: &'a Lu) -> Boxed<'a, Result<Result<Opened, ImageUnavailable>, Error>> {
         Box::pin(async {
             if self.env.rados.state().hung_opens.contains(&*self.client.addr) {
@@ -331,6 +339,10 @@ impl Updates for SimUpdates {
     }
 }
 
+fn lock_holder(locker: Locker) -> LockHolder {
+    LockHolder { client: locker.client, cookie: locker.cookie, addr: locker.addr.parse().ok() }
+}
+
 struct SimHeader {
     env: SimRados,
     image: Arc<Image>,
@@ -339,12 +351,7 @@ struct SimHeader {
 impl Header for SimHeader {
     fn lockers(&self) -> Boxed<'_, Result<Vec<LockHolder>, Error>> {
         Box::pin(async {
-            let holder = |locker: Locker| LockHolder {
-                client: locker.client,
-                cookie: locker.cookie,
-                addr: locker.addr.parse().ok(),
-            };
-            Ok(self.env.query(self.image.list_lockers()).await?.map(holder).into_iter().collect())
+            Ok(self.env.query(self.image.list_lockers()).await?.map(lock_holder).into_iter().collect())
         })
     }
 

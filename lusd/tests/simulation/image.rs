@@ -39,6 +39,8 @@ pub(crate) struct ImageState {
     pub(crate) lock: Option<Locker>,
     /// The address of a client that releases the lock on request, as one does that lets librbd manage it.
     pub(crate) cooperative: Option<String>,
+    /// The holder agrees to release the lock, but never does.
+    pub(crate) freezes_on_request: bool,
     /// While set, ownership checks carry an outdated cookie, as they do if librbd renews its watch meanwhile.
     pub(crate) has_new_cookie: bool,
     pub(crate) blocks: [u64; BLOCKS],
@@ -128,12 +130,12 @@ impl Image {
         self.with_lock(move |state, _| Ok(state.watchers(&header))).await
     }
 
-    /// Asks the holder for the lock, and returns whether it has released it.
+    /// Asks the holder for the lock, and returns whether it has agreed.
     pub(crate) async fn request_lock(&self) -> Reply<bool> {
         let lu = self.lu;
         self.with_lock(move |state, _| {
-            let ImageState { lock, cooperative, .. } = &mut state.images[lu];
-            Ok(lock.take_if(|lock| Some(&lock.addr) == cooperative.as_ref()).is_some())
+            let ImageState { lock, cooperative, freezes_on_request, .. } = &mut state.images[lu];
+            Ok(*freezes_on_request || lock.take_if(|lock| Some(&lock.addr) == cooperative.as_ref()).is_some())
         })
         .await
     }

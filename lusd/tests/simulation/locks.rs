@@ -14,6 +14,7 @@ use crate::daemon::Daemon;
 use crate::image::Locker;
 use crate::reservations::NexusId;
 use crate::sim::Sim;
+use crate::takeover;
 use crate::target::{Answer, Message, Op};
 use crate::world::{ProcessFault, World, lu_id, lu_name};
 
@@ -175,4 +176,68 @@ async fn new_owner_fences_a_snapshot_command_that_does_not_release_the_lock() {
     let handover = Handover::start(Some(Operation::Snapshot)).await;
     handover.assert_served_after(5 * SECOND).await;
     assert!(handover.is_fenced() && !handover.has_lock());
+}
+
+/// Gives the lock to a new client that would release it on request, as a VM does. Returns its address.
+fn start_vm(world: &Arc<World>) -> String {
+    let addr = world.external_client().addr.to_string();
+    world.oracle.add_foreign(&addr);
+    world.rados.state().images[0].lock =
+        Some(Locker { client: "client.8".to_owned(), cookie: "auto 8".to_owned(), addr: addr.clone() });
+    world.rados.state().images[0].cooperative = Some(addr.clone());
+    addr
+}
+
+/// Asserts that `vm` keeps the lock and that hosts see `access`, also after a move to each daemon.
+async fn assert_left_alone(world: &Arc<World>, vm: &str, access: AccessState) {
+    sleep(60 * SECOND).await;
+    for node in world.nodes() {
+        let daemon = node.daemon().expect("a running daemon");
+        world.administer(|map, origin| lu::move_to(map, origin, &lu_name(0), &daemon.me.id)).await;
+        sleep(3 * SECOND).await;
+        assert_eq!(world.rados.state().images[0].lock.as_ref().map(|lock| &*lock.addr), Some(vm));
+        assert_eq!(daemon.unit(0).expect("a published LU").scsi.access(), access);
+    }
+}
+
+#[tokio::test(flavor = "local", start_paused = true)]
+async fn client_that_took_the_lock_while_all_daemons_were_dead_or_frozen_keeps_it() {
+    for (daemons, is_frozen) in [(1, false), (2, false), (1, true)] {
+        let (world, time) = (takeover::start(daemons, 1).await, 40 * SECOND);
+        for node in world.nodes() {
+            world.inject(
+                &node,
+                if is_frozen { ProcessFault::Stop { time } } else { ProcessFault::Crash { restart: time } },
+            );
+        }
+        sleep(35 * SECOND).await;
+        assert_left_alone(&world, &start_vm(&world), AccessState::Transitioning).await;
+    }
+}
+
+#[tokio::test(flavor = "local", start_paused = true)]
+async fn only_the_first_client_after_an_owner_is_asked_for_the_lock() {
+    let Handover { world, .. } = Handover::start(None).await;
+    sleep(3 * SECOND + SECOND / 2).await;
+    assert_left_alone(&world, &start_vm(&world), AccessState::Transitioning).await;
+}
+
+#[tokio::test(flavor = "local", start_paused = true)]
+async fn hosts_do_not_wait_for_a_locked_lu_that_was_never_served() {
+    let world = World::new(Sim::new(1, &[], false), 2, 1, 0, true, false).await;
+    let vm = start_vm(&world);
+    for node in world.nodes() {
+        world.launch(&node, None);
+        sleep(SECOND).await;
+    }
+    assert_left_alone(&world, &vm, AccessState::ManualInterventionRequired).await;
+}
+
+#[tokio::test(flavor = "local", start_paused = true)]
+async fn fence_of_a_client_that_freezes_after_agreeing_to_unlock_is_recorded() {
+    let Handover { world, owner, locker } = Handover::start(None).await;
+    world.rados.state().images[0].freezes_on_request = true;
+    sleep(10 * SECOND).await;
+    assert!(owner.serves(0));
+    assert!(world.map().fenced_at(&locker.parse().unwrap()).is_some());
 }

@@ -19,7 +19,8 @@ use tracing::{debug, info, warn};
 
 use super::inspect::Inspector;
 use super::pool_semaphore::Admission;
-use super::steps::{Facts, LockHolder, LockerStatus, Obstacle, Step, Succession};
+use super::steps::{Facts, LockHolder, LockerStatus, Obstacle, Step};
+use super::succession::{RECHECK_INTERVAL, Succession};
 use super::{DesiredState, Shared, close, holder, image_of, is_unwanted, pool_of, until_not_wanted};
 use crate::rados::clients::{ClientError, ClientWatch, DataClient};
 use crate::rados::fencer::FenceError;
@@ -190,6 +191,7 @@ struct Attempt<'a> {
     /// record, and when the wait on that version of the record began. The handover timeout counts from that time.
     waiting: Option<(LuRecord, Instant)>,
     facts: Facts,
+    succession: &'a mut Succession,
     image: Option<Box<dyn OpenImage>>,
     /// Admission by the per-pool limit on concurrent image opens. It is given up while waiting for another daemon.
     admission: Admission,
@@ -224,16 +226,14 @@ pub(super) async fn run(
         admission = shared.pool_limit.admit(&pool, waiters) => admission,
         () = until_not_wanted(wanted, lu) => return Err(AcquireError::NotPlaced),
     };
-    let facts = Facts {
-        succession: *succession,
-        ..Facts::new(holder(&shared.me, client), image_of(lu).is_some(), served)
-    };
+    let facts = Facts::new(holder(&shared.me, client), image_of(lu).is_some(), served);
     let mut attempt = Attempt {
         shared,
         lu,
         client,
         waiting: None,
         facts,
+        succession,
         image: None,
         admission,
         waiters,
@@ -250,7 +250,6 @@ pub(super) async fn run(
         Ok(shared.end_superseded_sessions().await?)
     }
     .await;
-    *succession = attempt.facts.succession;
     match acquired {
         Ok(()) => inspected(shared, lu, attempt.held()?).await,
         Err(failure) => {
@@ -346,7 +345,13 @@ impl Attempt<'_> {
             }
             Step::ListLockers => self.list_lockers().await?,
             Step::LookUp(addr) => {
-                let standing = self.classify_locker(&addr).await?;
+                let mut standing = self.classify_locker(&addr).await?;
+                if standing == LockerStatus::Foreign
+                    && let Some([locker, ..]) = self.facts.lockers.as_deref()
+                    && self.succession.note_foreign(locker)
+                {
+                    standing = LockerStatus::Interposed;
+                }
                 self.facts.note_standing(standing);
             }
             Step::AwaitUnlock(locker) => {
@@ -421,10 +426,25 @@ impl Attempt<'_> {
 
     async fn acquire(&mut self) -> Result<(), AcquireError> {
         self.fence_flattens().await?;
-        match self.image()?.lock_acquire().await {
-            Ok(()) => self.facts.acquired = true,
+        let acquired = self.image()?.lock_acquire().await;
+        self.fence_evicted().await?;
+        match acquired {
+            Ok(()) => self.facts.note_acquired(),
             Err(error) if error.errno() == Errno::EROFS => return Err(AcquireError::LockTaken),
             Err(error) => return Err(error.into()),
+        }
+        Ok(())
+    }
+
+    /// If a client agrees to release the lock and then stops responding, librbd blocklists it for only an hour. Records
+    /// that fence in the map, so that the leader renews it.
+    async fn fence_evicted(&self) -> Result<(), AcquireError> {
+        if self.facts.standing == Some(LockerStatus::Releasing)
+            && let Some([LockHolder { addr: Some(addr), .. }, ..]) = self.facts.lockers.as_deref()
+            && self.shared.control.blocklist().await.map_err(FenceError::from)?.contains_key(addr)
+        {
+            let fenced = self.shared.fencer.fence(addr).await?;
+            self.record_fence(&self.shared.maps.borrow(), fenced);
         }
         Ok(())
     }
@@ -559,7 +579,13 @@ impl Attempt<'_> {
         let shared = self.shared;
         let queue = &shared.handover_waiters;
         let waiter = queue.join();
+        let mut has_lost_lock = false;
         loop {
+            if matches!(*self.succession, Succession::OwnedAt(time) if time.elapsed() >= RECHECK_INTERVAL)
+                && !has_lost_lock
+            {
+                has_lost_lock = !self.check_owner_lock().await;
+            }
             waiter
                 .pause(match () {
                     () if moving => MOVING_POLL,
@@ -634,6 +660,10 @@ impl Attempt<'_> {
     }
 
     async fn open(&mut self) -> Result<(), AcquireError> {
+        if self.facts.holder_lives == Some(true) {
+            // The owner releases the lock as soon as the image is open here.
+            self.check_owner_lock().await;
+        }
         let opened = self.client.open(self.lu).await??;
         self.facts.image = Some(opened.facts);
         self.image = Some(opened.image);
@@ -641,8 +671,28 @@ impl Attempt<'_> {
     }
 
     async fn list_lockers(&mut self) -> Result<(), AcquireError> {
-        self.facts.lockers = Some(self.image()?.header().lockers().await?);
+        let asked = Instant::now();
+        let lockers = self.image()?.header().lockers().await?;
+        self.note_owner_lock(&lockers, asked);
+        self.facts.lockers = Some(lockers);
         Ok(())
+    }
+
+    /// Returns whether the owner in the LU record is known to have the lock, and remembers that. Needs no open image.
+    async fn check_owner_lock(&mut self) -> bool {
+        let asked = Instant::now();
+        let lockers = self.client.lockers(self.lu).await;
+        lockers.is_ok_and(|lockers| self.note_owner_lock(&lockers, asked))
+    }
+
+    fn note_owner_lock(&mut self, lockers: &[LockHolder], asked: Instant) -> bool {
+        let owner = self.record().ok().and_then(|record| record.state.holder());
+        let has_lock =
+            owner.is_some_and(|owner| lockers.iter().any(|it| it.addr.as_ref() == Some(&owner.addr)));
+        if has_lock {
+            *self.succession = Succession::OwnedAt(asked);
+        }
+        has_lock
     }
 
     /// Determines from the map and the blocklist whether the lock holder `addr` is already fenced, may be fenced, is

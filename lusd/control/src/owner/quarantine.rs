@@ -65,7 +65,7 @@ impl Task {
         *client_watch = shared.clients.watch(&lu.id);
         let client = client_watch.current();
         let (mut wanted, mut watched, mut succession) =
-            (self.wanted.clone(), self.wanted.clone(), self.succession);
+            (self.wanted.clone(), self.wanted.clone(), self.succession.clone());
         let mut has_hung = false;
         let held = {
             let mut attempt = pin!(attempt::run(

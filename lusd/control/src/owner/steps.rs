@@ -16,8 +16,9 @@
 //!   once the image is open here, without the lock, so a daemon that cannot open the image never takes the LU away.
 //! * An image that was opened before a fence is refreshed after it and before the lock is acquired. The fenced client
 //!   may have changed the image (size, snapshots) without sending a notification.
-//! * A lock is only broken if its holder is fenced permanently. A client that does not belong to LUS is never
-//!   fenced. It is asked for the lock only if it has taken it between two owners (see [`Succession`]).
+//! * A lock is only broken if its holder is fenced permanently. A client that does not belong to LUS is asked for the
+//!   lock only if it has taken it between two owners. It is never fenced, unless it agrees and then stops responding:
+//!   librbd then blocklists it and breaks its lock.
 //! * The LU is only served if the lock was acquired under this record and librbd confirms that we own it.
 
 use lus_map::{ClientAddr, Epoch, Fenced, Holder, LuRecord, LuState};
@@ -60,23 +61,10 @@ pub enum LockerStatus {
     Leaving,
     /// A client that does not belong to LUS. Never fenced.
     Foreign,
+    /// A client that does not belong to LUS, and took the lock between two owners. It is asked for the lock.
+    Interposed,
     /// A client that does not belong to LUS, and has agreed to release the lock.
     Releasing,
-}
-
-/// Whether this daemon directly follows another owner of the LU. Only then does it ask a client outside LUS for the
-/// lock. Otherwise that client was there first, and may be a running VM or a rollback that must not be interrupted.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Succession {
-    /// The LU record has not been read since the LU was placed here.
-    Unknown,
-    /// A handover, a failover or a reopen.
-    Direct,
-    /// The LU is new, or was out of service.
-    Interrupted,
-    /// Like `Interrupted`, and a client outside LUS has the lock. The record is not claimed meanwhile, because the next
-    /// daemon would take this one for an owner.
-    Blocked,
 }
 
 /// The facts gathered so far during one attempt to acquire an LU.
@@ -100,7 +88,7 @@ pub struct Facts {
     pub has_image: bool,
     /// The image's properties, once it is open read-write.
     pub image: Option<ImageFacts>,
-    /// True if a client may have been fenced since the image was opened, so that its header must be refreshed.
+    /// True if the header must be refreshed, because a fenced or foreign client may have changed it since the open.
     pub stale: bool,
     /// The holders of the exclusive lock, once listed.
     pub lockers: Option<Vec<LockHolder>>,
@@ -109,8 +97,6 @@ pub struct Facts {
     /// True if a lock holder that was expected to unlock shortly ([`Leaving`](LockerStatus::Leaving)) did not do so in
     /// time.
     pub unlock_overdue: bool,
-    /// Whether a client outside LUS may be asked for the lock.
-    pub succession: Succession,
     /// True once `rbd_lock_acquire` has succeeded.
     pub acquired: bool,
     /// True once the OSD has confirmed that we own the lock.
@@ -221,7 +207,6 @@ impl Facts {
             lockers: None,
             standing: None,
             unlock_overdue: false,
-            succession: Succession::Unknown,
             acquired: false,
             confirmed: false,
         }
@@ -263,11 +248,11 @@ impl Facts {
         if let Some(obstacle) = image.obstacle() {
             return Step::Wait(obstacle);
         }
-        if self.acquired {
-            return if self.confirmed { Step::Serve } else { Step::Confirm };
-        }
         if self.stale {
             return Step::Refresh;
+        }
+        if self.acquired {
+            return if self.confirmed { Step::Serve } else { Step::Confirm };
         }
         match &self.lockers {
             None => Step::ListLockers,
@@ -278,7 +263,7 @@ impl Facts {
     /// Returns the next step towards entering this daemon as the owner in the LU record.
     fn claim(&self, record: &LuRecord) -> Step {
         let next = match record.state.holder() {
-            None if let Some(step) = self.recheck_foreign_lock() => return step,
+            None if let Some(step) = self.check_first_lock(record) => return step,
             None => record.claim(&self.me),
             // The LU record names our own RADOS client, either after a write with an unknown outcome, or because the LU
             // was lost and the client was not replaced. We must not fence our own client, so pass a dummy fence.
@@ -310,9 +295,10 @@ impl Facts {
         }
     }
 
-    /// If a client outside LUS has blocked the last attempt, returns the next step until that client is known to be gone.
-    fn recheck_foreign_lock(&self) -> Option<Step> {
-        if self.succession != Succession::Blocked {
+    /// Returns the next step until no client outside LUS is known to have the lock of a new LU. Such an LU stays unclaimed,
+    /// so that every daemon can tell that no host depends on it.
+    fn check_first_lock(&self, record: &LuRecord) -> Option<Step> {
+        if record.lu_epoch > Epoch(0) || !self.has_image {
             return None;
         }
         match (self.prepare(), &self.lockers) {
@@ -350,18 +336,16 @@ impl Facts {
             Some(LockerStatus::Leaving) if self.unlock_overdue => Step::Fence(addr.clone()),
             Some(LockerStatus::Leaving) => Step::AwaitUnlock(locker.clone()),
             Some(LockerStatus::Releasing) => Step::Acquire,
-            Some(LockerStatus::Foreign) if self.succession == Succession::Direct => {
-                Step::RequestLock(locker.clone())
-            }
+            Some(LockerStatus::Interposed) => Step::RequestLock(locker.clone()),
             Some(LockerStatus::Foreign) => Step::Wait(Obstacle::ForeignHolder(locker.clone())),
         }
     }
 
     /// Stores the LU record after a read or a compare-and-set.
     pub fn note_record(&mut self, record: Option<LuRecord>) {
-        if self.succession == Succession::Unknown {
-            let has_owner = record.as_ref().is_some_and(|record| record.state.holder().is_some());
-            self.succession = if has_owner { Succession::Direct } else { Succession::Interrupted };
+        if matches!(&self.record, Some(Some(known)) if known.lu_epoch == Epoch(0)) {
+            // The lock may have changed hands since `check_first_lock`.
+            self.note_unlocked();
         }
         self.record = Some(record);
         self.holder_lives = None;
@@ -380,6 +364,12 @@ impl Facts {
         self.osdmap_seen = false;
     }
 
+    /// Records that we have acquired the lock. A client that released it meanwhile may have changed the image.
+    pub fn note_acquired(&mut self) {
+        self.acquired = true;
+        self.stale |= self.standing == Some(LockerStatus::Releasing);
+    }
+
     /// Records that we broke the lock. An exclusive lock has only one holder, so it is now free.
     pub fn note_broken(&mut self) {
         self.note_unlocked();
@@ -388,6 +378,7 @@ impl Facts {
 
     /// Records that the lock was released or changed hands, so that its holders are listed again.
     pub fn note_unlocked(&mut self) {
+        self.stale |= self.standing == Some(LockerStatus::Interposed);
         self.lockers = None;
         self.standing = None;
         self.unlock_overdue = false;

@@ -187,6 +187,14 @@ impl RadosClient for CephClient {
         Box::pin(read_geometry(self.cluster.clone(), self.pool_options.clone(), lu.clone()))
     }
 
+    fn lockers<'a>(&'a self, lu: &'a Lu) -> Boxed<'a, Result<Vec<LockHolder>, Error>> {
+        Box::pin(async move {
+            let MapBackend::Rbd { image, image_id } = &lu.backend else { return Ok(Vec::new()) };
+            let pool = pool_of(&self.cluster, lu, image).await?;
+            list_lockers(&pool, &format!("rbd_header.{image_id}")).await
+        })
+    }
+
     fn open<'a>(&'a self, lu: &'a Lu) -> Boxed<'a, Result<Result<Opened, ImageUnavailable>, Error>> {
         Box::pin(async move {
             let MapBackend::Rbd { image: spec, image_id } = &lu.backend else {
@@ -448,6 +456,15 @@ impl Updates for CephUpdates {
     }
 }
 
+async fn list_lockers(pool: &Pool, header: &str) -> Result<Vec<LockHolder>, Error> {
+    let holder = |locker: Locker| LockHolder {
+        client: locker.client,
+        cookie: locker.cookie,
+        addr: locker.addr.and_then(|addr| addr.to_string().parse().ok()),
+    };
+    Ok(pool.list_lockers(header, RBD_LOCK).await?.into_iter().map(holder).collect())
+}
+
 struct CephHeader {
     pool: Pool,
     object: String,
@@ -459,15 +476,7 @@ struct CephHeader {
 
 impl Header for CephHeader {
     fn lockers(&self) -> Boxed<'_, Result<Vec<LockHolder>, Error>> {
-        Box::pin(async {
-            let holder = |locker: Locker| LockHolder {
-                client: locker.client,
-                cookie: locker.cookie,
-                addr: locker.addr.and_then(|addr| addr.to_string().parse().ok()),
-            };
-            let lockers = self.pool.list_lockers(&self.object, RBD_LOCK).await?;
-            Ok(lockers.into_iter().map(holder).collect())
-        })
+        Box::pin(list_lockers(&self.pool, &self.object))
     }
 
     fn watchers(&self) -> Boxed<'_, Result<Vec<String>, Error>> {

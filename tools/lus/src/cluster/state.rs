@@ -94,10 +94,10 @@ impl State {
         if self == Self::Serving && !locks.iter().any(has_lock) { Self::Opening } else { self }
     }
 
-    /// Changes `Released` to `Opening` for an LU in service whose lock a client outside LUS holds. Its daemon leaves the
+    /// Changes `New` to `Opening` for an LU in service whose lock a client outside LUS holds. Its daemon leaves the
     /// record unclaimed while it waits.
     pub(crate) fn with_foreign_lock(self, lu: &Lu, locks: &[Lock]) -> Self {
-        if self == Self::Released && !lu.released && locks.iter().any(Lock::is_foreign) {
+        if self == Self::New && !lu.released && locks.iter().any(Lock::is_foreign) {
             Self::Opening
         } else {
             self

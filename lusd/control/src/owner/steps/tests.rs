@@ -179,17 +179,24 @@ fn takeover_acquires_a_free_image_lock_but_breaks_a_held_one_only_after_its_hold
 }
 
 #[test]
-fn takeover_asks_a_non_lus_client_to_release_the_lock_and_never_breaks_it() {
-    let mut f =
-        Facts { image: Some(GOOD), lockers: Some(vec![locker(1)]), succession: Succession::Direct, ..ours() };
+fn takeover_asks_a_non_lus_client_to_release_the_lock_and_then_refreshes_the_header() {
+    let mut f = Facts { image: Some(GOOD), lockers: Some(vec![locker(1)]), ..ours() };
     assert_eq!(f.next(), Step::LookUp(addr(1)));
-    f.note_standing(LockerStatus::Foreign);
+    f.note_standing(LockerStatus::Interposed);
     assert_eq!(f.next(), Step::RequestLock(locker(1)));
     assert!(f.next().is_cancellable() && !f.next().calls_librbd());
-    let overdue = Facts { succession: Succession::Interrupted, unlock_overdue: true, ..f.clone() };
+    let overdue = Facts { standing: Some(LockerStatus::Foreign), unlock_overdue: true, ..f.clone() };
     assert_eq!(overdue.next(), Step::Wait(Obstacle::ForeignHolder(locker(1))));
 
+    let mut agreed = f.clone();
+    agreed.note_standing(LockerStatus::Releasing);
+    assert_eq!(agreed.next(), Step::Acquire);
+    agreed.note_acquired();
+    assert_eq!(agreed.next(), Step::Refresh);
+
     f.note_unlocked();
+    assert_eq!(f.next(), Step::Refresh);
+    f.stale = false;
     assert_eq!(f.next(), Step::ListLockers);
     f.lockers = Some(vec![locker(3)]);
     assert_eq!(f.next(), Step::LookUp(addr(3)), "the next locker may be a command");
