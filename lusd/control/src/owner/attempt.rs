@@ -581,11 +581,13 @@ impl Attempt<'_> {
         let waiter = queue.join();
         let mut has_lost_lock = false;
         loop {
+            let checked = Instant::now();
             if matches!(*self.succession, Succession::OwnedAt(time) if time.elapsed() >= RECHECK_INTERVAL)
                 && !has_lost_lock
             {
                 has_lost_lock = !self.check_owner_lock().await;
             }
+            let has_image_stalled = checked.elapsed() >= PING_TIMEOUT;
             waiter
                 .pause(match () {
                     () if moving => MOVING_POLL,
@@ -595,7 +597,7 @@ impl Attempt<'_> {
                 .await;
             let asked = Instant::now();
             let found = shared.records.read(&self.lu.id).await;
-            if asked.elapsed() >= PING_TIMEOUT {
+            if has_image_stalled || asked.elapsed() >= PING_TIMEOUT {
                 // Ceph has stalled, so the owner could not show any progress.
                 since = self.waiting.insert((known.clone(), Instant::now())).1;
             }
