@@ -163,7 +163,8 @@ def choose(plan, options):
             raise Failure(f"no step has {' or '.join(options.only)} in its name", "see --full --list and --soak --list")
     if gate and any(step.name in names for step in added):
         gate = plan.gate(ci=True, staged=True)
-    return schedule.with_needs([*gate, *added], lambda step: step.name in names and options.stage in (None, step.stage.name.lower()))
+    chosen = schedule.with_needs([*gate, *added], lambda step: step.name in names)
+    return schedule.with_needs(chosen, lambda step: options.stage in (None, step.stage.name.lower()))
 
 
 def tier_of(options: argparse.Namespace) -> str | None:

@@ -31,6 +31,9 @@ class Plan(unittest.TestCase):
         self.assertLess(set(chosen("--core")), set(chosen("--full")))
         self.assertEqual([name for name, step in chosen("--core").items() if step.reduced], [])
 
+    def test_the_builds_of_the_core_can_run_alone(self):
+        self.assertEqual(set(chosen("--core", "--stage", "builds")), {"build", "build release", "build test tools", "build guest 6.12"})
+
     def test_ci_can_run_beside_the_core(self):
         self.assertEqual(set(chosen("--core", "--ci")), {*chosen("--core"), *chosen("--ci")})
 
