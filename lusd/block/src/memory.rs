@@ -217,7 +217,7 @@ impl ConnectionMemory {
         /// Maximum wait before retrying an allocation. No wakeup is sent for memory that another Ceph pool's commands
         /// release, or that was released before this call.
         const RETRY: std::time::Duration = std::time::Duration::from_millis(20);
-        /// The same for a pool with hung I/O, for which hundreds of connections may wait for hours.
+        /// The retry interval for a pool with hung I/O, for which hundreds of connections may wait for hours.
         const HUNG_RETRY: std::time::Duration = std::time::Duration::from_millis(250);
         let retry_of = |share: &Share| if share.usage().is_exhausted_by_hang() { HUNG_RETRY } else { RETRY };
         let awaited = (self.shares.borrow().iter())

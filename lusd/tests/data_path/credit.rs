@@ -76,7 +76,7 @@ fn credit_returns_at_the_end_of_a_session_although_its_orphans_remain() {
     hanging.end();
 }
 
-/// VirtualBox does this after it has logged in again.
+/// VirtualBox repeats its pending writes at their old size after it has logged in again.
 #[test]
 fn write_that_is_repeated_with_the_first_burst_of_an_earlier_session_succeeds() {
     let (gateway, _) = Gateway::with_ram(limits().with(|limits| limits.buffers.total = 8 << 20), 1);

@@ -12,7 +12,7 @@ use crate::admission::credit::Credit;
 /// The daemon's memory for credit, in bytes.
 #[derive(Debug, Default)]
 pub(super) struct CreditMemory {
-    /// With 0, sessions get all the credit that is configured, and no memory for it.
+    /// The size of this memory. If it is 0, sessions get all the credit that is configured, and no memory for it.
     pub(super) limit: usize,
     /// The credit of all sessions. It can exceed the limit, because each session gets a minimum.
     promised: Mutex<usize>,

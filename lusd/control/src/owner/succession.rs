@@ -15,7 +15,7 @@ const GAP_MAX: Duration = Duration::from_secs(20);
 /// While a handover is pending, the next owner checks this often that the current one still has the lock.
 pub(super) const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// What this daemon has seen of the lock since the LU was placed here.
+/// The history of the exclusive lock, as this daemon has seen it since the LU was placed here.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Succession {
     /// No client may be asked.

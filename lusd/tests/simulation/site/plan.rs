@@ -30,7 +30,7 @@ enum Layout {
     Mixed,
     /// Nearly all hosts are busy QEMUs in the first pool. All hosts use one daemon, which owns all disks.
     CrowdAtOwner,
-    /// The same, but all hosts use one forwarder.
+    /// Nearly all hosts are busy QEMUs in the first pool. All hosts reach the owner through one forwarder.
     CrowdAtForwarder,
 }
 

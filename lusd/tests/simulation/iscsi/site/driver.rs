@@ -50,7 +50,7 @@ struct Queued {
 #[derive(Default)]
 struct Lun {
     in_flight: BTreeSet<u32>,
-    /// Those of them that wait for a reset.
+    /// The commands in flight that have timed out and wait for a reset.
     timed_out: BTreeSet<u32>,
     /// After a refusal, no command is sent until another one has ended.
     is_blocked: bool,
