@@ -15,7 +15,7 @@ def summary(source: str) -> str:
     if "python" in interpreter:
         paragraph = (ast.get_docstring(ast.parse(source)) or "").split("\n\n")[0]
     else:
-        comment = re.match(r"(?:# (?![a-z-]+: \S+\n)\S.*\n)*", body)
+        comment = re.match(r"(?:# (?!covers: |[a-z-]+: \S+\n)\S.*\n)*", body)
         paragraph = re.sub(r"(?m)^# ", "", comment[0] if comment else "")
     return " ".join(paragraph.split()).replace("|", "\\|")
 

@@ -174,6 +174,13 @@ class Changed(unittest.TestCase):
     def setUp(self):
         self.added = [step.name for step in tiers.Tiers("cargo", None, False).full(on_change=True)]
 
+    def tree(self, files):
+        root = pathlib.Path(self.enterContext(tempfile.TemporaryDirectory()))
+        for name, text in files.items():
+            (root / name).parent.mkdir(parents=True, exist_ok=True)
+            (root / name).write_text(text)
+        return root
+
     def test_paths_select_their_steps(self):
         for path, wanted in {
             "qa/checks/images": {"qa images"},
@@ -201,13 +208,37 @@ class Changed(unittest.TestCase):
         }.items():
             self.assertIn(step, changed.covering([path], self.added), path)
 
-    def test_a_rule_for_the_product_names_each_check_and_suite(self):
-        rows = (*changed.RULES, *changed.WRITTEN_FOR)
-        patterns = [name for paths, names in rows if paths[0].startswith(("lus", "tools/")) for name in names]
-        named = {step for pattern in patterns for step in fnmatch.filter(self.added, pattern)}
+    def test_each_check_and_suite_names_code_of_the_product(self):
+        named = {rule.step for rule in changed.rules() if any(glob.startswith(("lus", "tools/")) for glob in rule.globs)}
         # These test the test tools.
         named |= {"qa runner", *fnmatch.filter(self.added, "qa vstart-*")}
-        self.assertEqual([step for step in self.added if step.startswith(("qa ", "suite ")) and step not in named], [], "add a row to WRITTEN_FOR")
+        self.assertEqual([step for step in self.added if step.startswith(("qa ", "suite ")) and step not in named], [], "add a line '# covers: GLOB ...'")
+
+    def test_headers_name_the_covered_files(self):
+        root = self.tree(
+            {
+                "qa/checks/new": "# covers: lusd/scsi/* !lusd/scsi/src/spc/*\n# covers: */spc/vpd.rs lusd/scsi/tests/one.rs lus-map/*\n",
+                "qa/suites/lus/new/covers.txt": "new: doc/a.md\n\nnew job: doc/b.md\n",
+            }
+        )
+        for path, wanted in {
+            "qa/checks/new": ["qa new"],
+            "lusd/scsi/src/table.rs": ["qa new"],
+            "lusd/scsi/src/spc/inquiry.rs": [],
+            "lusd/scsi/src/spc/vpd.rs": ["qa new"],
+            "lusd/scsi/tests/one.rs": ["qa new"],
+            "lusd/scsi/tests/two.rs": [],
+            "lusd/scsi/README.md": [],
+            "doc/a.md": ["suite new"],
+            "doc/b.md": ["suite new job"],
+        }.items():
+            self.assertEqual([step for step in changed.patterns_of(path, root) if "new" in step], wanted, path)
+        self.assertEqual(changed.patterns_of("lus-map/src/lib.rs", root), changed.EVERYTHING, "a header must not narrow the selection")
+
+    def test_a_malformed_line_of_a_suite_is_refused(self):
+        for line in ("doc/a.md", "other: doc/a.md"):
+            with self.assertRaisesRegex(Failure, "covers.txt"):
+                changed.rules(self.tree({"qa/suites/lus/new/covers.txt": line}))
 
     def test_a_check_of_the_tier_changed_runs_in_soak_and_for_its_files(self):
         self.assertNotIn("qa ansible", chosen("--full"))
@@ -217,12 +248,11 @@ class Changed(unittest.TestCase):
 
     def test_no_rule_is_stale(self):
         files = subprocess.check_output(["git", "ls-files", "--cached", "--others", "--exclude-standard"], cwd=build.ROOT, text=True).splitlines()
-        for paths, names in (*changed.RULES, *changed.WRITTEN_FOR):
-            for pattern in paths:
-                self.assertTrue(fnmatch.filter(files, pattern), f"no file matches {pattern}")
-            for pattern in names:
-                pattern = pattern.replace("{}", "*").replace(changed.SIMULATION, f"{changed.SIMULATION} *")
-                self.assertTrue(fnmatch.filter(self.added, pattern), f"no step matches {pattern}")
+        for glob in {*changed.TESTS_AND_NOTES, *changed.CONTAINED, *(glob for rule in changed.rules() for glob in rule.globs)}:
+            self.assertTrue(fnmatch.filter(files, glob.removeprefix("!")), f"no file matches {glob}")
+        jobs = [f"suite {line.partition(':')[0]}" for path in tiers.SUITES.glob("*/covers.txt") for line in path.read_text().splitlines() if line]
+        for pattern in {*jobs, *(step for step, _, _ in changed.OTHER_STEPS)}:
+            self.assertTrue(fnmatch.filter(self.added, pattern), f"no step matches {pattern}")
 
     def test_committed_renamed_modified_and_new_files_count(self):
         root = pathlib.Path(self.enterContext(tempfile.TemporaryDirectory()))

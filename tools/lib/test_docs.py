@@ -129,6 +129,7 @@ class CheckTableTest(unittest.TestCase):
     def test_summary_is_the_first_paragraph(self):
         self.assertEqual(check_table.summary('#!/usr/bin/python3\n"""One\na|b.\n\nUsage."""\n'), "One a\\|b.")
         self.assertEqual(check_table.summary("#!/bin/sh\n# One\n# two.\n# tier: default\n"), "One two.")
+        self.assertEqual(check_table.summary("#!/bin/sh\n# One.\n# covers: a/* b/*\n"), "One.")
 
 
 class NvmeTableTest(unittest.TestCase):
