@@ -24,7 +24,12 @@ jobs:
       matrix:
         # A stage begins with the builds that it needs. Cargo could not reuse those of another job's checkout.
         tier: ${{ fromJSON((github.event_name == 'schedule' || github.event_name == 'workflow_dispatch') && '["checks", "guests"]' || '["ci"]') }}
-    runs-on: ubuntu-24.04
+        runner: [ubuntu-24.04, ubuntu-24.04-arm]
+        # arm64 runs --ci, which tests the lock-free code under weak memory ordering. The longer tiers need x86-64.
+        exclude:
+          - {tier: checks, runner: ubuntu-24.04-arm}
+          - {tier: guests, runner: ubuntu-24.04-arm}
+    runs-on: ${{ matrix.runner }}
     timeout-minutes: 330
     container:
       # Debian 12, with the version in rust-toolchain.toml.
@@ -32,7 +37,7 @@ jobs:
       # The tests create network namespaces, use IPv6, and need an init that reaps their daemons.
       options: --privileged --init --sysctl net.ipv6.conf.all.disable_ipv6=0
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with:
           # The upgrade tests build earlier releases.
           fetch-depth: 0
@@ -41,7 +46,7 @@ jobs:
         run: git config --system --add safe.directory "$GITHUB_WORKSPACE"
       # Cargo compiles the workspace's own crates again, because their files are newer than the cache.
       - name: Restore the dependencies and cargo-deny
-        uses: actions/cache@v4
+        uses: actions/cache@27d5ce7f107fe9357f9df03efb73ab90386fccae # v5.0.5
         with:
           path: |
             /usr/local/cargo/registry/cache
@@ -53,12 +58,13 @@ jobs:
           key: cargo-${{ matrix.tier }}-${{ runner.arch }}-${{ hashFiles('rust-toolchain.toml', 'Cargo.lock', 'Cargo.toml', 'tools/lib/deny.py') }}
       - name: Restore the last release's programs
         if: matrix.tier == 'guests'
-        uses: actions/cache@v4
+        uses: actions/cache@27d5ce7f107fe9357f9df03efb73ab90386fccae # v5.0.5
         with:
           path: target/qa/released
           key: released-${{ runner.arch }}-${{ hashFiles('qa/released/*/dump.json') }}
+      # The steps' times and limits were measured on two cores, and a runner's four are virtual.
       - name: Run the tests
-        run: .ci/run ${{ matrix.tier != 'ci' && format('--weekly --stage {0}', matrix.tier) || '' }}
+        run: .ci/run ${{ matrix.tier != 'ci' && format('--weekly --cores 2 --stage {0}', matrix.tier) || '' }}
       - name: Build the manual
         if: matrix.tier != 'guests'
         run: tools/site --install
@@ -71,7 +77,7 @@ jobs:
         run: tar -czf logs.tar.gz --ignore-failed-read target/check/runs target/check/log target/check/jobs target/check/*/log target/qa/*-logs target/qa/*/log
       - name: Keep the logs
         if: always()
-        uses: actions/upload-artifact@v4
+        uses: actions/upload-artifact@bbbca2ddaa5d8feaa63e36b76fdaad77386f024f # v7.0.0
         with:
-          name: logs-${{ matrix.tier }}
+          name: logs-${{ matrix.tier }}-${{ runner.arch }}
           path: logs.tar.gz

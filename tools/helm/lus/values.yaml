@@ -1,6 +1,6 @@
 # Install the chart once, in the namespace of Rook's CephCluster. The guide is doc/rook.md.
 
-# Required: the image from tools/container/build, with its tag.
+# Required: a release's image, or one from tools/container/build, with its tag.
 image: ""
 imagePullPolicy: IfNotPresent
 # As in a pod: [{name: SECRET}].
