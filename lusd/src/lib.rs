@@ -1,4 +1,4 @@
-//! The Logical Unit Server: serves RBD images of a Ceph cluster as iSCSI disks.
+//! The Logical Unit Server: serves RBD images of a Ceph cluster over iSCSI and NVMe/TCP.
 //!
 //! This crate reads the configuration, connects the layers, and provides the admin socket, the metrics and the log. The layers are
 //! separate crates; ARCHITECTURE.md shows them.
