@@ -3,7 +3,7 @@
 //!
 //! [`Operation::rule`] is the conflict table. A command checks the table and records itself in the LU in a single map
 //! change ([`change::operation::begin`](crate::change::operation::begin)), so two administrators cannot race.
-//! `doc/operations.md` shows the table.
+//! `lus-map/README.md` shows the table.
 
 use std::fmt;
 

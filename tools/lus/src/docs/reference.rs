@@ -278,7 +278,7 @@ fn reference_is_current() {
     }
 }
 
-/// Generates the table in doc/operations.md that shows which LU operations may run at the same time.
+/// Generates the table in lus-map/README.md that shows which LU operations may run at the same time.
 fn operations() -> String {
     let cell = |items: Vec<String>| if items.is_empty() { "-".to_owned() } else { items.join(", ") };
     let state = |state: &State| match state {
@@ -307,16 +307,16 @@ fn operations() -> String {
 fn the_table_of_operations_is_current() {
     const START: &str = "<!-- operations -->\n";
     const END: &str = "<!-- /operations -->";
-    let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../doc/operations.md");
+    let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../lus-map/README.md");
     let found = std::fs::read_to_string(&path).unwrap();
-    let (before, rest) = found.split_once(START).expect("doc/operations.md has the start marker");
-    let (_, after) = rest.split_once(END).expect("doc/operations.md has the end marker");
+    let (before, rest) = found.split_once(START).expect("lus-map/README.md has the start marker");
+    let (_, after) = rest.split_once(END).expect("lus-map/README.md has the end marker");
     let wanted = format!("{before}{START}\n{}\n{END}{after}", operations());
     if std::env::var_os(BLESS).is_some() {
         return std::fs::write(&path, wanted).unwrap();
     }
     assert!(
         found == wanted,
-        "the table in doc/operations.md differs from Operation::rule; regenerate it: LUS_BLESS=1 cargo test -p lus reference"
+        "the table in lus-map/README.md differs from Operation::rule; regenerate it: LUS_BLESS=1 cargo test -p lus reference"
     );
 }
