@@ -48,7 +48,10 @@ impl fmt::Display for KeyProblem {
             Self::Unreadable(place, why) => write!(f, "cannot read {place}: {why}"),
             Self::NoEntry(place, name) => write!(f, "{place} has no key for {name}"),
             Self::Damaged(place) => {
-                write!(f, "Ceph's libraries cannot decode {place}: the key is damaged, or too new for them")
+                write!(
+                    f,
+                    "Ceph's libraries cannot decode {place}: the key is damaged, or too new for them, as the type aes256k is before Ceph 19.2.6 and 20.2.4"
+                )
             }
             Self::Doubtful(place) => {
                 write!(f, "{}, unless a name in mon_host does not resolve", Self::Damaged(place.clone()))

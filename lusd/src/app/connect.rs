@@ -61,6 +61,11 @@ impl Attempt {
             return Some(format!("there is no /etc/ceph/{}.conf ({remedy})", self.cluster));
         }
         match self.key.explain(&self.name, error).map(|problem| self.with_own_keyring(problem)) {
+            // Writing a key again that is too new would change nothing.
+            Some(problem @ (KeyProblem::Damaged(_) | KeyProblem::Doubtful(_))) => Some(format!(
+                "{problem} (upgrade librados2 and librbd1; only if the key is damaged, {})",
+                self.remedy(&problem)
+            )),
             Some(problem) => Some(format!("{problem} ({})", self.remedy(&problem))),
             None => self.mon_host.is_empty().then(|| format!("{source} has no mon_host ({remedy})")),
         }
@@ -140,6 +145,7 @@ mod tests {
             (attempt("other"), Errno::EACCES, "auth a -o /var/lib/ceph/lus/ceph-a/keyring".to_owned()),
             (attempt("own"), Errno::EACCES, format!("refuse the key in the keyring {}", path("own"))),
             (attempt("own"), Errno::ETIMEDOUT, "at mon1 (check mon_host in /x/ceph.conf".to_owned()),
+            (attempt("own"), Errno::EIO, "(upgrade librados2 and librbd1; only if".to_owned()),
             (keyfile, Errno::EACCES, "output of: ceph auth get-key client.lus.a".to_owned()),
             (bare(), Errno::ENOENT, "/x/ceph.conf has no mon_host".to_owned()),
             (Attempt { conf: None, ..bare() }, Errno::ENOENT, "there is no /etc/ceph/ceph.conf".to_owned()),
