@@ -26,6 +26,9 @@ use crate::cli::size::Size;
 use crate::cluster::session::Session;
 use crate::cluster::{daemons, image};
 
+/// librbd visits every object of an image, whether or not it exists.
+const DURATION: &str = "Hosts cannot use a disk until its rollback is complete, which takes minutes for a large disk, even an empty one";
+
 /// Stops serving an LU, rolls its image back to a snapshot, and serves it again.
 ///
 /// # Errors
@@ -55,6 +58,7 @@ pub(super) async fn single(session: &Session, name: &LuName, snapshot: &str, rea
         )
     };
     let interrupts = exit_on_signal(&Arc::new(Mutex::new(stays(Errno::EINTR, "interrupted"))));
+    print_stderr(DURATION);
     release::release(session, name).await?;
     let rolled_back = disk.with(OpenMode::ReadWrite, async |image| {
         mark(image, snapshot).await?;
@@ -128,6 +132,7 @@ pub(super) async fn group(
         )
     };
     let interrupts = exit_on_signal(&Arc::new(Mutex::new(stays(Errno::EINTR, "interrupted"))));
+    print_stderr(DURATION);
     let finish = || session.change(|map, origin| disk_group::finish_rollback(map, origin, name, snapshot));
     let released = session
         .change(|map, origin| disk_group::begin_rollback(map, origin, name, snapshot, &set.members))
@@ -332,7 +337,7 @@ fn confirmation_required(
     Failure::new(
         Errno::EPERM,
         format!(
-            "WARNING: this will *PERMANENTLY DESTROY* what was written to {name} since {created}, when snapshot '{snapshot}' was made.  {know}  If \
+            "WARNING: this will *PERMANENTLY DESTROY* what was written to {name} since {created}, when snapshot '{snapshot}' was made.  {know}  {DURATION}.  If \
              you are *ABSOLUTELY CERTAIN* that is what you want, pass --yes-i-really-mean-it."
         ),
     )

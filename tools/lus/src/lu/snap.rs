@@ -44,7 +44,7 @@ const ROLLBACK_EXAMPLES: &str = "Examples:\
  \n    lus lu snap rollback rbd/web1 monday                            only list the affected hosts\
  \n    lus lu snap rollback rbd/web1 monday --yes-i-really-mean-it\
  \n\nUnmount the disk on all hosts first: a mounted file system does not notice the rollback and corrupts the \
- data. The disk reports NOT READY, and NVMe hosts wait, until the rollback is complete. If the command is interrupted, the \
+ data. The disk reports NOT READY, and NVMe hosts wait, until the rollback is complete. That takes minutes for a large disk, even an empty one; a clone (lus lu clone) is ready at once. If the command is interrupted, the \
  disk stays not ready until you repeat the command.";
 
 /// The flag that removes a snapshot which rbd-mirror still needs.

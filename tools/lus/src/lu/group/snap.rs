@@ -42,7 +42,7 @@ const CREATE_EXAMPLES: &str = "Examples:\
 const ROLLBACK_EXAMPLES: &str = "Examples:\
  \n    lus lu group snap rollback db monday                            only list the affected hosts\
  \n    lus lu group snap rollback db monday --yes-i-really-mean-it\
- \n\nUnmount the disks on all hosts first. All members report NOT READY until every one is rolled back. If the command \
+ \n\nUnmount the disks on all hosts first. All members report NOT READY, and NVMe hosts wait, until every one is rolled back. That takes minutes for large disks, even empty ones. If the command \
  is interrupted, they stay not ready until you repeat it.";
 
 /// The subcommands of `lus lu group snap`.
