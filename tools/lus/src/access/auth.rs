@@ -494,8 +494,13 @@ fn read_secrets(path: &Path, mutual: bool, is_nvme: bool) -> Result<Vec<Secret>>
 /// # Errors
 /// EINVAL if an NVMe key has a character outside ASCII, which is often invisible.
 pub(crate) fn secret_lines(path: &Path, text: &[u8], is_nvme: bool) -> Result<Vec<Vec<u8>>> {
-    let lines = lines_of(text);
+    let mut lines = lines_of(text);
     if !is_nvme {
+        // An editor can leave a line of spaces before or after the secrets.
+        let is_text = |line: &Vec<u8>| !line.trim_ascii().is_empty();
+        if let (Some(first), Some(last)) = (lines.iter().position(is_text), lines.iter().rposition(is_text)) {
+            lines = lines.drain(first..=last).collect();
+        }
         return Ok(lines);
     }
     for line in &lines {
@@ -598,8 +603,13 @@ mod tests {
             Ok::<_, Failure>(secrets.iter().map(|secret| secret.expose().to_vec()).collect::<Vec<_>>())
         };
         let (host, target) = (b"secret of host".to_vec(), b"secret of disk".to_vec());
-        for text in ["secret of host", "secret of host\n", "\u{feff}secret of host\r\n", "secret of host\n\n"]
-        {
+        for text in [
+            "secret of host",
+            "secret of host\n",
+            "\u{feff}secret of host\r\n",
+            "secret of host\n\n",
+            " \nsecret of host\n\n \t \n",
+        ] {
             assert_eq!(of(text, false).unwrap(), std::slice::from_ref(&host), "{text:?}");
         }
         assert_eq!(of("secret of host\nsecret of disk\n", true).unwrap(), [host, target]);
