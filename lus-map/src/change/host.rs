@@ -1,12 +1,16 @@
-//! Hosts, the initiators that a target allows to log in: `lus host add|limit|tls|rm`.
+//! Hosts, the initiators that a target allows to log in: `lus host add|limit|tls|rename|rm`.
 
+use super::group::QuarantineContext;
+use super::known::replace;
+use super::lun::lun_known;
 use super::{Change, Draft, Refusal};
 use crate::increment::Origin;
 use crate::limits::{Limits, LimitsUpdate};
 use crate::map::LusMap;
 use crate::map::key::Key;
 use crate::map::nvme::check_protocol;
-use crate::model::{BASE_WRITER, Host};
+use crate::model::lun_quarantine::{LunQuarantine, PLACEHOLDER_IQN};
+use crate::model::{BASE_WRITER, Host, LunMapping};
 use crate::value::id::Iqn;
 
 /// Maximum number of hosts across all targets.
@@ -102,6 +106,53 @@ pub fn require_tls(
     draft.finish(
         format!("host tls {verb} {target} {initiator}"),
         format!("host '{initiator}' of target '{target}' {rule}"),
+    )
+}
+
+/// Gives the host `old` the name `new`, with its rules, limits, group and LUNs. The old name is removed as by [`remove`].
+///
+/// # Errors
+/// [`Refusal::NoSuchTarget`], [`Refusal::NoSuchHost`], [`Refusal::HostExists`], [`Refusal::Subsystem`],
+/// [`Refusal::Invalid`], [`Refusal::TooMany`]; [`Refusal::LunQuarantined`] if `new` may have another disk under one of
+/// the LUNs.
+pub fn rename(
+    map: &LusMap,
+    origin: &Origin,
+    target: &Iqn,
+    (old, new): (&Iqn, &Iqn),
+    quarantine: QuarantineContext<'_>,
+) -> Result<Change, Refusal> {
+    map.target(target).ok_or_else(|| Refusal::NoSuchTarget(target.clone()))?;
+    let no_such = || Refusal::NoSuchHost { target: target.clone(), initiator: old.clone() };
+    let host = map.host(target, old).ok_or_else(no_such)?;
+    check_protocol(target, new)?;
+    if [old, new].iter().any(|name| name.as_str() == PLACEHOLDER_IQN) {
+        let why = format!("{PLACEHOLDER_IQN} is the REST API's placeholder");
+        return Err(Refusal::Invalid { what: "host name", why });
+    }
+    if map.host(target, new).is_some() {
+        return Err(Refusal::HostExists { target: target.clone(), initiator: new.clone() });
+    }
+    let mut draft = Draft::new(map, origin);
+    draft.remove(Key::Host(host.key()));
+    draft.put(&Host { initiator: new.clone(), created: origin.when, ..host.clone() });
+    let known = map.quarantined_luns(target).filter(|known| known.overlaps(Some(new)) && !quarantine.deleted);
+    let known = Vec::from_iter(known);
+    for mapping in map.luns(target).filter(|mapping| mapping.host.as_ref() == Some(old)) {
+        for other in known.iter().filter(|known| known.lun == mapping.lun && known.lu != mapping.lu) {
+            let status = map.quarantine_status_for(other, quarantine.logins, new);
+            if status != LunQuarantine::Free {
+                return Err(lun_known(other, &status));
+            }
+        }
+        draft.remove(Key::Lun(mapping.key()));
+        // The new name has not scanned a reused LUN through any portal.
+        let scanned = mapping.scanned.as_ref().map(|_| Vec::new());
+        replace(&mut draft, map, &LunMapping { host: Some(new.clone()), scanned, ..mapping.clone() });
+    }
+    draft.finish(
+        format!("host rename {target} {old} {new}"),
+        format!("host '{old}' of target '{target}' is now called '{new}'"),
     )
 }
 

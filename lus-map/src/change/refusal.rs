@@ -477,6 +477,14 @@ pub enum Refusal {
     /// The change would break a rule for NVMe subsystems.
     #[error(transparent)]
     Subsystem(Box<SubsystemConflict>),
+    /// The new name of a host belongs to another host of the target.
+    #[error("target '{target}' already has a host '{initiator}'")]
+    HostExists {
+        /// The target.
+        target: Iqn,
+        /// The name that is taken.
+        initiator: Iqn,
+    },
     /// A value in the request is invalid.
     #[error("invalid {what}: {why}")]
     Invalid {
@@ -638,6 +646,7 @@ impl Refusal {
             | Self::WwnTaken { .. }
             | Self::SerialTaken { .. }
             | Self::IdTaken(_)
+            | Self::HostExists { .. }
             | Self::LunTaken { .. }
             | Self::AlreadyMapped { .. }
             | Self::AccessDiffers { .. }

@@ -64,6 +64,18 @@ def remove_host(world: World, choices: Choices) -> None:
         check_login(world, target, name)
 
 
+@action("access", 2, overlaps=True)
+def rename_host(world: World, choices: Choices) -> None:
+    target = _target(world, choices)
+    old = _other_host(world, choices, target)
+    new = choices.one("new name", [name for name in world.other_hosts if name not in target.hosts])
+    # The new name is refused if it knows another disk under one of the host's numbers.
+    if world.run("lus host rename", target.iqn, old, new, must=not target.view(old)).ok:
+        target.hosts[new] = target.hosts.pop(old)
+        check_login(world, target, old)
+        check_login(world, target, new)
+
+
 @action("access", 2)
 def reboot_host(world: World, choices: Choices) -> None:
     """The host forgets its disks, so their numbers can be used again."""

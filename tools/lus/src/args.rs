@@ -5,7 +5,7 @@ use clap::{CommandFactory, Parser, Subcommand};
 
 use crate::access::{auth, host, lun, restriction, target};
 use crate::cli::options::Global;
-use crate::cli::{if_exists, spelling};
+use crate::cli::{if_exists, several, spelling};
 use crate::config::{import, map, spec};
 use crate::daemons::{daemon, flag, init, location, orch, portal, upgrade};
 use crate::docs::{completion, man};
@@ -40,6 +40,9 @@ Check the status and configuration:
 
 The spellings of rbd work too: LU@SNAPSHOT, --size, --pool, --image and --snap for the disk that a command of `lus lu` takes, and the \
 verbs list, remove, mv and revert.
+
+A command whose usage shows <lu>... or <initiator>... takes several names. It runs once for each, continues after a \
+failure, and exits with the code of the first one. With -f json, it prints one document for each name.
 
 Data goes to stdout (use -f json in scripts) and messages go to stderr. A failed command prints \
 `Error ENOENT: ...` and exits with that error number. Commands that create or set something \
@@ -158,7 +161,8 @@ pub(crate) fn command() -> clap::Command {
     fn examples_first(command: clap::Command) -> clap::Command {
         command.help_template(HELP_TEMPLATE).mut_subcommands(examples_first)
     }
-    spelling::add_aliases(if_exists::add_flag(Cli::command())).mut_subcommands(examples_first)
+    spelling::add_aliases(several::add_help(if_exists::add_flag(Cli::command())))
+        .mut_subcommands(examples_first)
 }
 
 #[cfg(test)]

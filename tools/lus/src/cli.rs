@@ -10,6 +10,7 @@ pub(crate) mod options;
 pub(crate) mod output;
 pub(crate) mod redact;
 pub(crate) mod replace;
+pub(crate) mod several;
 pub(crate) mod signal;
 pub(crate) mod size;
 pub(crate) mod spelling;

@@ -39,7 +39,7 @@ use crate::args::{Cli, Command};
 use crate::cli::error::{Failure, Kind, Result};
 use crate::cli::options::Global;
 use crate::cli::output::{self, Reply};
-use crate::cli::{if_exists, redact, spelling, terminal, timeout, usage};
+use crate::cli::{if_exists, redact, several, spelling, terminal, timeout, usage};
 use crate::cluster::session::Session;
 use crate::config::spec;
 use crate::daemons::init;
@@ -50,6 +50,9 @@ fn main() -> ExitCode {
     let given = spelling::translate(&root, given);
     let words: Vec<String> = given.iter().skip(1).map(|word| word.to_string_lossy().into_owned()).collect();
     terminal::fit_output();
+    if let Some(lines) = several::expand(&root, &given) {
+        return lines.run(&root).unwrap_or_else(print_usage);
+    }
     let parsed = root
         .clone()
         .try_get_matches_from(given)

@@ -1,6 +1,6 @@
 //! The TLS keys among the secrets. A host keeps its old keys until they are dropped, so it can change at its own pace.
 
-use super::{Secrets, SecretsChangeError};
+use super::{Chap, Secrets, SecretsChangeError, Subject};
 use crate::map::wire::{name, pb};
 use crate::model::key::HostKey;
 use crate::tls::{KEYS_MAX, NAMES_BYTES_MAX, TlsKey};
@@ -35,6 +35,23 @@ impl Secrets {
     /// The TLS keys of `host`, newest first.
     pub fn tls_keys(&self, host: &HostKey) -> &[TlsKey] {
         self.tls.get(host).map_or(&[], |entry| &entry.keys)
+    }
+
+    /// Returns the next version of the secrets, in which `host` has `chap` and its TLS keys have changed by `tls`.
+    ///
+    /// # Errors
+    /// As [`with_changes`](Self::with_changes) and [`with_tls`](Self::with_tls).
+    pub fn with_host_keys(
+        &self,
+        host: &HostKey,
+        chap: Option<Chap>,
+        tls: impl Iterator<Item = TlsChange>,
+        now: Timestamp,
+    ) -> Result<Self, SecretsChangeError> {
+        let next =
+            self.with_changes(&[(Subject::Host(host.target.clone(), host.initiator.clone()), chap)])?;
+        let with_tls = next.with_tls(&Vec::from_iter(tls.map(|change| (host.clone(), change))), now)?;
+        Ok(Self { version: next.version, ..with_tls.unwrap_or(next) })
     }
 
     /// Returns the next version of the secrets, or `None` if `changes` have no effect.

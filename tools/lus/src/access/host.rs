@@ -6,6 +6,7 @@ pub(crate) mod group;
 mod list;
 mod paths;
 mod portals;
+mod rename;
 mod test;
 
 use crate::access::allow::{self, AllowArgs};
@@ -104,6 +105,18 @@ pub(crate) enum HostCommand {
         initiator: Iqn,
         #[command(flatten)]
         really: Really,
+    },
+    /// Give a host another name, and keep its secret, rules, group and LUNs
+    #[command(after_long_help = rename::EXAMPLES)]
+    Rename {
+        /// Target IQN or subsystem NQN
+        #[arg(value_name = "IQN")]
+        target: Iqn,
+        /// IQN or NQN of the host
+        #[arg(value_name = "INITIATOR_IQN")]
+        initiator: Iqn,
+        #[command(flatten)]
+        to: rename::NewName,
     },
     /// Limit the IOPS and bandwidth of a host; each daemon enforces the limits separately
     #[command(after_long_help = LIMIT_EXAMPLES)]
@@ -213,6 +226,7 @@ impl HostCommand {
                 let gone = Subject::Host(target.clone(), initiator.clone());
                 Ok(auth::purge_credentials(session, &gone, reply).await)
             }
+            Self::Rename { target, initiator, to } => to.give(session, target, initiator).await,
             Self::Limit { target, initiator, limits } => {
                 let wanted = limits.requested()?;
                 let limit =

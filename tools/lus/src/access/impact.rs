@@ -55,6 +55,7 @@ impl<'a> Scope<'a> {
             )) => Self::Access(target, None),
             Command::Host(
                 HostCommand::Rm { target, initiator, .. }
+                | HostCommand::Rename { target, initiator, .. }
                 | HostCommand::Allow { target, initiator, .. }
                 | HostCommand::Portals { target, initiator, .. },
             ) => Self::Access(target, Some(initiator)),
@@ -167,9 +168,14 @@ pub(crate) fn asserts_revocation(command: &Command) -> bool {
 /// Refuses a command with `--require-ack` that cannot end the access that it names, before it changes anything.
 ///
 /// # Errors
-/// EPERM for the removal of a host from an open target that maps a disk for all hosts.
+/// EPERM for the removal or the rename of a host in an open target that maps a disk for all hosts.
 pub(crate) async fn check_revocable(session: &Session, command: Option<&Command>) -> Result<()> {
-    let Some(Command::Host(HostCommand::Rm { target, initiator, .. })) = command else { return Ok(()) };
+    let Some(Command::Host(
+        HostCommand::Rm { target, initiator, .. } | HostCommand::Rename { target, initiator, .. },
+    )) = command
+    else {
+        return Ok(());
+    };
     let Some(map) = session.map_if_any().await? else { return Ok(()) };
     // The host's own mappings go with it, also in an open target.
     if map.target(target).is_some_and(|target| target.open)

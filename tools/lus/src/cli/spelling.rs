@@ -78,11 +78,13 @@ pub(crate) fn translate(root: &Command, words: Vec<OsString>) -> Vec<OsString> {
 }
 
 /// A command line, sorted into its parts.
-struct Line<'a> {
+pub(super) struct Line<'a> {
     command: &'a Command,
+    /// The names of the subcommands.
+    pub(super) path: Vec<&'a str>,
     /// The program, the subcommands, and the options that the command has.
-    other: Vec<OsString>,
-    positional: Vec<OsString>,
+    pub(super) other: Vec<OsString>,
+    pub(super) positional: Vec<OsString>,
     /// The values of [`NAMED_ARGUMENTS`], each with the position of its argument.
     named: Vec<(usize, OsString)>,
     pool: Option<OsString>,
@@ -96,10 +98,11 @@ fn is_called(arg: &Arg, option: &str) -> bool {
 
 impl<'a> Line<'a> {
     /// Returns `None` if an option of `rbd` lacks its value or is repeated. The parser then rejects it.
-    fn split(root: &'a Command, words: &[OsString]) -> Option<Self> {
+    pub(super) fn split(root: &'a Command, words: &[OsString]) -> Option<Self> {
         let mut words = words.iter().cloned();
         let mut line = Self {
             command: root,
+            path: Vec::new(),
             other: vec![words.next()?],
             positional: Vec::new(),
             named: Vec::new(),
@@ -131,6 +134,7 @@ impl<'a> Line<'a> {
                 }
             } else if let Some(subcommand) = line.command.find_subcommand(&word) {
                 line.command = subcommand;
+                line.path.push(subcommand.get_name());
                 line.other.push(word);
             } else {
                 line.positional.push(word);
@@ -140,7 +144,12 @@ impl<'a> Line<'a> {
         line.named.windows(2).all(|pair| pair[0].0 != pair[1].0).then_some(line)
     }
 
-    fn position_of(&self, id: &str) -> Option<usize> {
+    /// The number of positional arguments that the command has.
+    pub(super) fn positionals_max(&self) -> usize {
+        self.command.get_positionals().count()
+    }
+
+    pub(super) fn position_of(&self, id: &str) -> Option<usize> {
         self.command.get_positionals().position(|arg| arg.get_id() == id)
     }
 

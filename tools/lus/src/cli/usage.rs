@@ -118,6 +118,14 @@ fn problem(kind: ErrorKind, command: &Command, error: &Error) -> String {
                 arg.map_or(first.to_owned(), |arg| format!("{}({})", arg.get_id(), value_form(arg)));
             format!("missing required parameter {parameter}")
         }
+        // `spelling` accepts the option in every other case.
+        ErrorKind::UnknownArgument
+            if invalid_arg == "--pool"
+                && command.get_positionals().next().is_some_and(|arg| arg.get_id() == "lu") =>
+        {
+            "--pool needs one image name without a slash; omit it if the name has the form POOL/IMAGE"
+                .to_owned()
+        }
         ErrorKind::UnknownArgument => format!("unused arguments: ['{invalid_arg}']"),
         ErrorKind::InvalidValue => match error.get(ContextKind::ValidValue) {
             Some(ContextValue::Strings(valid)) if !text(ContextKind::InvalidValue).is_empty() => {
@@ -264,7 +272,8 @@ pub(crate) fn usage(path: &str, command: &Command) -> String {
 fn format_arg(arg: &Arg) -> String {
     let text = match (arg.get_long(), arg.get_action()) {
         (None, _) if arg.get_possible_values().is_empty() => {
-            let several = arg.get_num_args().is_some_and(|number| number.max_values() > 1);
+            let several = arg.get_num_args().is_some_and(|number| number.max_values() > 1)
+                || super::several::is_repeatable(arg);
             format!("<{}>{}", arg.get_id(), if several { "..." } else { "" })
         }
         (None, _) => value_form(arg),

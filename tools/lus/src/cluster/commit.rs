@@ -12,7 +12,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lus_map::access::{Access, Ended, REMEMBERED_MAX, Remembered, Restriction, ended, reinstate};
-use lus_map::upgrade::is_older;
 use lus_map::{
     Change, Chap, Increment, Key, LusMap, Origin, PLACEHOLDER_IQN, Refusal, Secrets, SecretsChangeError,
     Subject,
@@ -31,8 +30,6 @@ use crate::cli::output::{count, first_few, print_stderr};
 const ATTEMPTS: u32 = 64;
 /// The backoff grows by this much with each attempt.
 const BACKOFF_STEP: Duration = Duration::from_millis(2);
-/// From this version on, a daemon reads the secrets before it admits a new host.
-const READS_SECRETS_FIRST: &str = "0.9";
 
 /// How a session treats a change that ends a restriction.
 #[derive(Clone, Copy)]
@@ -101,7 +98,7 @@ impl Attempt<'_> {
         if matches!(on_end, OnEnd::Reinstate(_))
             && secrets.as_ref().is_some_and(|stored| uses_stored_chap(stored, self.before, &after))
         {
-            self.await_old_daemons().await?;
+            self.session.await_secrets_on_old_daemons(self.before).await?;
         }
         self.lock_placeholders().await?;
         self.notes.extend(protection::warning(&ends, self.before, &after));
@@ -163,18 +160,6 @@ impl Attempt<'_> {
         Ok((secrets.ok().flatten(), remembered.ok()))
     }
 
-    /// Waits until the daemons have the secrets, if any of them would not read those before it admits a new host.
-    async fn await_old_daemons(&self) -> Result<()> {
-        if self
-            .before
-            .daemons()
-            .any(|daemon| daemon.state.is_up() && is_older(&daemon.version, READS_SECRETS_FIRST))
-        {
-            self.session.await_secrets_on_daemons().await?;
-        }
-        Ok(())
-    }
-
     /// Gives each new placeholder a random secret. A daemon of version 0.8 or older would admit its name otherwise, and
     /// such a daemon can return by a downgrade.
     async fn lock_placeholders(&self) -> Result<()> {
@@ -190,7 +175,7 @@ impl Attempt<'_> {
         }
         if !keys.is_empty() {
             self.session.change_secrets(|stored| with_unset(stored, &keys)).await?;
-            self.await_old_daemons().await?;
+            self.session.await_secrets_on_old_daemons(self.before).await?;
         }
         Ok(())
     }
@@ -221,7 +206,7 @@ impl Attempt<'_> {
         self.notes.extend(protection::kept(ends.iter().filter(|it| !left.contains(it))));
         if next.is_some() {
             self.session.change_secrets(with_keys).await?;
-            self.await_old_daemons().await?;
+            self.session.await_secrets_on_old_daemons(self.before).await?;
             self.notes.push("the secret is random until you set or remove it".to_owned());
         }
         Ok(left)

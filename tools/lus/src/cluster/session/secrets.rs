@@ -3,7 +3,8 @@
 use std::time::{Duration, Instant};
 
 use lus_map::secrets::{CHALLENGE_KEY_BYTES, SECRETS_NAMESPACE};
-use lus_map::{Secrets, SecretsChangeError};
+use lus_map::upgrade::is_older;
+use lus_map::{LusMap, Secrets, SecretsChangeError};
 use lus_map_store::{NotifyReply, SecretStore, SecretsError, StoreError};
 use lusd_ceph::Errno;
 
@@ -11,6 +12,9 @@ use super::{Session, waiting};
 use crate::access::auth::ACK_TIMEOUT;
 use crate::cli::error::{Failure, Result};
 use crate::cli::output::count;
+
+/// From this version on, a daemon reads the secrets before it admits a new host.
+const READS_SECRETS_FIRST: &str = "0.9";
 
 impl Session {
     /// Reads the CHAP secrets. Returns `None` if none have been stored yet.
@@ -51,6 +55,18 @@ impl Session {
         let Some(reply) = updated.map_err(|error| self.secrets_failure(error))? else { return Ok(0) };
         self.record_confirmations(&reply).await;
         Ok(unacknowledged(&reply))
+    }
+
+    /// Waits until the daemons have the secrets, if any of them would not read those before it admits a new host.
+    ///
+    /// # Errors
+    /// As [`await_secrets_on_daemons`](Self::await_secrets_on_daemons).
+    pub(crate) async fn await_secrets_on_old_daemons(&self, map: &LusMap) -> Result<()> {
+        if map.daemons().any(|daemon| daemon.state.is_up() && is_older(&daemon.version, READS_SECRETS_FIRST))
+        {
+            self.await_secrets_on_daemons().await?;
+        }
+        Ok(())
     }
 
     /// Waits for the daemons that watch the secrets. One of version 0.8 or older would admit a new host without CHAP
