@@ -43,6 +43,13 @@ class IoError(qa.Failed):
         self.key = key
 
 
+def is_temporary(status: int, key: int, code: int) -> bool:
+    """Whether a multipath driver repeats the command."""
+    if status != CHECK_CONDITION:
+        return status in (BUSY, TASK_SET_FULL, TASK_ABORTED)
+    return key in (UNIT_ATTENTION, ABORTED_COMMAND) or (key == NOT_READY and code in ALUA_STATES)
+
+
 class Session:
     """A process of qa/clients/session.c."""
 
@@ -136,8 +143,7 @@ class Initiator:
                     if status == GOOD:
                         return received
                     error = IoError(f"{what} of {self} on LUN {lun} at {portal}", status, key, code)
-                    is_temporary = key in (UNIT_ATTENTION, ABORTED_COMMAND) or (key == NOT_READY and code in ALUA_STATES)
-                    if not (is_temporary if status == CHECK_CONDITION else status in (BUSY, TASK_SET_FULL, TASK_ABORTED)):
+                    if not is_temporary(status, key, code):
                         raise error
                     why = str(error)
                 except Lost as lost:

@@ -1,0 +1,1 @@
+"""The modules of qa/checks/rbd-commands."""
