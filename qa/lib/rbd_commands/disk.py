@@ -48,12 +48,17 @@ class Disk:
                 rbd.RBD().create(self._io, name, len(content), OBJECT_BYTES.bit_length() - 1, False, features)
             with rbd.Image(self._io, name) as image:
                 # A flatten loses only those objects that have data and are in flight, so a parent has more.
-                for number in dice.sample(range(OBJECTS), FILLED_OBJECTS if is_disk else 4 * FILLED_OBJECTS):
+                numbers = dice.sample(range(OBJECTS), FILLED_OBJECTS if is_disk else 4 * FILLED_OBJECTS)
+                for number in numbers:
                     offset = number * OBJECT_BYTES + dice.randrange(0, OBJECT_BYTES, BLOCK)
                     content[offset : offset + BLOCK] = data = pattern(f"{name.removeprefix(self._name)[1:] or 'initial'} {number}")
                     image.aio_write(data, offset, lambda _: None)
                 image.flush()
                 self._finish(image, is_disk)
+                # Otherwise a removed snapshot could still be read, because it would share its objects with the image.
+                for number in numbers if name.endswith("-grandparent") else []:
+                    image.aio_write(pattern("after the snapshot"), number * OBJECT_BYTES, lambda _: None)
+                image.flush()
             parent = name
         return bytes(content)
 

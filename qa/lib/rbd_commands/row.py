@@ -9,7 +9,7 @@ OBJECT_BYTES = 16 << 10
 OBJECTS = 256
 # The pools besides `rbd`. A row that changes a whole pool has that pool to itself.
 MIRROR_POOL, OPTION_POOL, PEER_POOL = "mirrored", "options", "peers"
-_VISIT_ALL_OBJECTS = frozenset(("flatten", "migration execute", "object-map rebuild", "sparsify"))
+_VISIT_ALL_OBJECTS = ("flatten", "migration execute", "object-map rebuild", "sparsify")
 
 
 class Kind(enum.IntEnum):
@@ -64,6 +64,8 @@ class Row:
     is_racy: bool = False
     # The commands fence a client that all disks share, so no other row would run alone beside this one.
     is_solitary: bool = False
+    # The pause before the last command.
+    pause_s: float = 0
     # The number of objects after each resize.
     sizes: tuple[int, ...] = ()
     # Required whenever the commands succeed.
@@ -80,7 +82,7 @@ class Row:
 
     @property
     def is_long(self) -> bool:
-        return not _VISIT_ALL_OBJECTS.isdisjoint(self.subcommands)
+        return any(f"{subcommand}: {{image}}" in self.commands for subcommand in _VISIT_ALL_OBJECTS)
 
     def may_harm(self, is_disturbed: bool) -> bool:
         return any(trap.trigger is Trigger.ALWAYS or (trap.trigger is Trigger.FREE_LOCK and is_disturbed) for trap in self.traps)

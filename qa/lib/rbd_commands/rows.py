@@ -13,6 +13,8 @@ MIRRORABLE = Layout(pool=MIRROR_POOL, pool_mirroring="image")
 MIRRORED = dataclasses.replace(MIRRORABLE, is_mirrored=True, has_snapshot=True)
 MIRRORED_NAMESPACE = dataclasses.replace(MIRRORED, has_namespace=True)
 TRASHED_PARENT = Layout(ancestors=1, has_namespace=True)
+# Cinder's rados_connection_interval, which passes between a flatten and the removal of the snapshot.
+CINDER_RETRY_S = 5
 
 _OPTION_CODES = ("LUS_IMAGE_OPTION", "LUS_LU_QUARANTINED")
 IMAGE_OPTION = Notice(_OPTION_CODES, "rbd config image remove")
@@ -37,7 +39,7 @@ def _delete_snapshot(child: str, parent: str) -> tuple[str, ...]:
 # The calls that Cinder's driver and the Dashboard make by themselves.
 AUTOMATIC = (
     Row("cinder-delete-snapshot", _delete_snapshot("{image}", "{parent}"), CLONE, is_racy=True),
-    Row("cinder-delete-older-snapshot", _delete_snapshot("{parent}", "{grandparent}"), Layout(ancestors=2), is_racy=True),
+    Row("cinder-delete-older-snapshot", _delete_snapshot("{parent}", "{grandparent}"), Layout(ancestors=2), is_racy=True, pause_s=CINDER_RETRY_S),
     Row("cinder-clone", ("snap create: {image}@new", "snap protect: {image}@new", "clone: {image}@new {other}"), is_racy=True),
     Row("cinder-delete-parent", ("rename: {parent} {other}", "trash move: {other}"), CLONE),
     Row("cinder-extend", ("resize: {image} --size 6M",), is_racy=True, sizes=(OBJECTS * 3 // 2,)),
@@ -68,6 +70,7 @@ _DATA = (
         _MIGRATION,
         traps=(traps.OVERLAP,),
     ),
+    Row("flatten-parent", _delete_snapshot("{parent}", "{grandparent}"), Layout(ancestors=2), is_racy=True, traps=(traps.STALE_PARENT,)),
     Row("shrink", (_SHRINK,), is_racy=True, sizes=(OBJECTS // 2,)),
     Row("sparsify", ("sparsify: {image}",), is_racy=True),
     Row("sparsify-clone", ("sparsify: {image}",), Layout(ancestors=1, has_snapshot=True), is_racy=True),

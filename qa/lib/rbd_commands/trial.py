@@ -95,6 +95,7 @@ class Trial:
         self.may_be_harmed = self.row.may_harm(self._is_disturbed)
 
     def _rbd(self, command: str) -> subprocess.CompletedProcess[str]:
+        time.sleep(self.row.pause_s if command == self.row.commands[-1] else 0)
         begun = time.monotonic()
         is_shrink = "--allow-shrink" in command
         end = min((OBJECTS, *self.row.sizes)) * OBJECT_BYTES
