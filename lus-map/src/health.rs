@@ -41,7 +41,7 @@ pub use self::assemble::assemble;
 pub use self::detail::{Detail, Subject};
 pub use self::mute::{MUTES_OBJECT, Mute};
 pub use self::observations::{
-    ForeignLock, LuStatus, MissingCaps, MissingCopy, Observations, Resync, Startup,
+    CopyLag, ForeignLock, LuStatus, MissingCaps, MissingCopy, Observations, Resync, Startup,
 };
 pub use self::reports::DaemonReports;
 

@@ -23,6 +23,8 @@ pub fn assemble(map: &LusMap, seen: &Observations, now: Timestamp) -> Vec<Health
         images::mirrored_clones(map, &seen.mirrored_clones),
         images::resyncs(map, &seen.resyncs),
         images::unprotected(map, &seen.unprotected),
+        images::behind(map, &seen.behind),
+        images::unverified(map, &seen.unverified),
         interrupted(map, &seen.silent_commands),
         daemon_down(map),
         daemon_flapping(map, now),

@@ -204,18 +204,25 @@ codes! {
         "the image of a logical unit was renamed, trashed, recreated or demoted outside of LUS", "see lus health detail, and correct the \
          problem before the logical unit next moves to another daemon";
     ImageOption "LUS_IMAGE_OPTION" Warn, "1 pool or image has an unsafe option", "{} pools or images have an unsafe option",
-        "a pool or an image overrides a librbd option, such as rbd_cache; the affected disks are served only until \
-         their next move or failover", "remove the override: rbd config pool remove POOL OPTION, or rbd config image remove POOL/IMAGE OPTION";
+        "a pool or an image overrides a librbd option, such as rbd_cache, and the affected disks are served only until \
+         their next move or failover; or a journal's settings let a failover tear a sector, and the disk stays served", "remove the override: rbd config pool remove POOL OPTION, or rbd config image remove POOL/IMAGE OPTION. For a journal, \
+         run the command that lus health detail names between lus lu release and lus lu reacquire";
     MirrorClone "LUS_MIRROR_CLONE" Warn, "1 mirrored disk is a clone", "{} mirrored disks are clones",
         "a cloned image is mirrored, and its copy at the other site may lack data from the parent image", "disable mirroring of the clone, \
-         flatten it, wait until the OSDs have trimmed its removed snapshots, and enable mirroring again; see doc/site.md";
+         flatten it, wait until the OSDs have trimmed its removed snapshots, and enable mirroring again. That deletes the other site's \
+         image, so save it first if the disk was promoted here; see doc/site.md";
     MirrorResync "LUS_MIRROR_RESYNC" Warn, "1 mirrored disk needs a resync", "{} mirrored disks need a resync",
         "a mirrored disk was rolled back, shrunk or flattened, or lost a snapshot that rbd-mirror needed, so its copy may have \
-         wrong data", "follow the section 'Resync a copy' in doc/site.md, whose last step clears this warning";
+         wrong data", "follow the section 'Resync a copy' in doc/site.md, whose last step clears this warning. If the \
+         copy has been promoted since, first save the other site's image, which the resync erases";
     MirrorNoCopy "LUS_MIRROR_NO_COPY" Warn, "1 mirrored disk has no safe copy", "{} mirrored disks have no safe copy",
         "the disk might not survive the loss of this site, because the other site has not finished its first copy or a resync, or \
-         one more transfer after that", "let rbd-mirror finish, and take a mirror snapshot; after a forced promotion, first resync \
-         the other site as in doc/site.md";
+         one more transfer after that", "let rbd-mirror finish, and take a mirror snapshot; after a forced promotion, first save \
+         and resync the other site's image as in doc/site.md";
+    MirrorBehind "LUS_MIRROR_BEHIND" Warn, "1 disk's copy has stopped advancing", "{} disks' copies have stopped advancing",
+        "the other site's copy is older than 26 hours, a mirror snapshot has waited an hour for its transfer, or no site replays the \
+         disk's journal", "repair the schedule of mirror snapshots, or the other site's rbd-mirror; to allow another age instead of both \
+         limits, run rbd image-meta set POOL/IMAGE lus_mirror_max_age SECONDS";
     ImageTwice "LUS_IMAGE_TWICE" Warn, "1 image is primary at two sites", "{} images are primary at two sites",
         "a mirrored image is primary at both sites: after a forced promotion, both sites serve the disk and their \
          data diverges; it is only a warning because it also appears for up to a minute after a planned switchover", "serve the disk at one site only; see the section 'Site A is there again' in doc/site.md";
@@ -278,9 +285,9 @@ codes! {
          other site is falling behind", "raise or remove the image's rbd_qos_* limits, or repair the slow pool; the warning ends \
          with the disk's next snapshot, or after a day";
     MirrorUnchecked "LUS_MIRROR_UNCHECKED" Warn, "1 disk's mirror cannot be checked", "{} disks' mirrors cannot be checked",
-        "the owner cannot check whether a first copy or resync has started before the OSDs trimmed the removed snapshots",
-        "fix the error that lus health detail names, and the warning ends within two minutes; if a first copy or resync \
-         ran meanwhile, resync the disk";
+        "the image was promoted without lus map promote, and LUS cannot tell whether that has left half of a transfer in it",
+        "if the promotion was forced, check the disk's data before you resync the other site; then run rbd image-meta remove \
+         POOL/IMAGE lus_unverified";
     SnapshotLeftover "LUS_SNAPSHOT_LEFTOVER" Warn, "1 incomplete snapshot cannot be removed", "{} incomplete snapshots cannot be removed",
         "a group snapshot or scheduled snapshot was interrupted while it was created or removed, and the leader cannot clean it up", "put its \
          disks back into service, flatten its clones and let mirroring catch up, or remove it with lus lu group snap rm";

@@ -4,7 +4,7 @@ use crate::advice::printable;
 use crate::command;
 use crate::health::code::Code;
 use crate::health::{
-    Detail, HealthCheck, LuStatus, MissingCopy, Observations, Resync, SERVE_GRACE, Startup, Subject,
+    CopyLag, Detail, HealthCheck, LuStatus, MissingCopy, Observations, Resync, SERVE_GRACE, Startup, Subject,
 };
 use crate::map::LusMap;
 use crate::value::id::{LuId, LuName};
@@ -94,7 +94,8 @@ pub(super) fn mirrored_clones(map: &LusMap, lus: &[LuId]) -> Option<HealthCheck>
         let remedy = command!("rbd mirror image disable {} && lus lu flatten {}", name, name);
         let enable = command!("rbd mirror image enable {} snapshot", name);
         format!(
-            "{name} is a clone, so its copy at the other site may be incomplete; to send a full copy: {remedy}; \
+            "{name} is a clone, so its copy at the other site may be incomplete; if the disk was promoted here, the other \
+             site has the only good image, so save that first, because the next command deletes it; to send a full copy: {remedy}; \
              if it has snapshots, wait until ceph osd pool ls detail shows no removed_snaps_queue for its data pool; \
              then run: {enable}"
         )
@@ -104,9 +105,17 @@ pub(super) fn mirrored_clones(map: &LusMap, lus: &[LuId]) -> Option<HealthCheck>
 pub(super) fn resyncs(map: &LusMap, resyncs: &[Resync]) -> Option<HealthCheck> {
     let mut detail = Vec::from_iter(resyncs.iter().filter_map(|resync| {
         let (name, cause) = (map.lu(&resync.lu)?.name(), printable(&resync.cause));
-        let problem = match resync.is_copy {
-            true => format!("it may have wrong data, because it was copied after {cause} at the other site; check or resync it"),
-            false => format!("its copy at the other site may have wrong data after {cause}; resync it"),
+        let problem = match (resync.is_copy, resync.is_primary) {
+            (false, true) => format!("its copy at the other site may have wrong data after {cause}; resync it"),
+            (true, false) => format!("it may have wrong data, because it was copied after {cause} at the other site; resync it"),
+            (true, true) => format!(
+                "it may have wrong data, because it was copied after {cause} at the other site; a resync erases the only good \
+                 image, which is there, so first save that with rbd export; check or restore this disk"
+            ),
+            (false, false) => format!(
+                "the other site's image may have wrong data after {cause}; a resync erases the only good image, which is \
+                 here, so first save that with rbd export; check or restore the other site's disk"
+            ),
         };
         let clear = command!("rbd image-meta remove {} lus_resync", name);
         Some(Detail::new(Subject::Lu(resync.lu), format!("{name}: {problem} by doc/site.md, and only then run: {clear}")))
@@ -122,16 +131,49 @@ pub(super) fn unprotected(map: &LusMap, lus: &[(LuId, MissingCopy)]) -> Option<H
         let text = match why {
             MissingCopy::NoPeer => format!("no other site copies it; add a peer by doc/site.md, and then run: {snapshot}"),
             MissingCopy::NoReport => format!("no other site reports a copy; start its rbd-mirror, and then see: {status}"),
-            MissingCopy::FullCopy => format!("the other site is making a full copy; to see its progress: {status}"),
+            MissingCopy::FullCopy => format!(
+                "the other site is making a full copy, which can lose data if it began before removed snapshots were trimmed \
+                 (see doc/site.md); to see its progress: {status}"
+            ),
             MissingCopy::OneTransfer => format!(
                 "the other site has not yet received a full copy and one more transfer; if {status} shows split-brain, \
-                 resync the image there; when it shows up+replaying, run: {snapshot}"
+                 save the image there, wait until ceph osd pool ls detail shows no removed_snaps_queue here, and resync it \
+                 there, which erases it; when it shows up+replaying, run: {snapshot}"
             ),
         };
         Some(Detail::new(Subject::Lu(*id), format!("{name}: {text}")))
     }));
     detail.sort_unstable_by(|one, other| one.text.cmp(&other.text));
     HealthCheck::from_details(Code::MirrorNoCopy, detail)
+}
+
+pub(super) fn behind(map: &LusMap, lus: &[(LuId, CopyLag)]) -> Option<HealthCheck> {
+    let mut detail = Vec::from_iter(lus.iter().filter_map(|(id, lag)| {
+        let name = map.lu(id)?.name();
+        let (status, snapshot) = (command!("rbd mirror image status {}", name), command!("rbd mirror image snapshot {}", name));
+        let text = match lag {
+            CopyLag::NoSnapshot(time) => {
+                format!("its last mirror snapshot is from {time}; repair their schedule, or run: {snapshot}")
+            }
+            CopyLag::NoTransfer(time) => {
+                format!("another site has received nothing newer than {time}; check its rbd-mirror, and see: {status}")
+            }
+            CopyLag::NoReplay => format!("no other site replays its journal; check rbd-mirror there, and see: {status}"),
+        };
+        Some(Detail::new(Subject::Lu(*id), format!("{name}: {text}")))
+    }));
+    detail.sort_unstable_by(|one, other| one.text.cmp(&other.text));
+    HealthCheck::from_details(Code::MirrorBehind, detail)
+}
+
+pub(super) fn unverified(map: &LusMap, lus: &[LuId]) -> Option<HealthCheck> {
+    sorted(Code::MirrorUnchecked, map, lus, |name| {
+        format!(
+            "{name} was promoted without lus map promote; if that was forced, it may mix the data of two points in time, so \
+             check it before you resync the other site; then run: {}",
+            command!("rbd image-meta remove {} lus_unverified", name)
+        )
+    })
 }
 
 /// Builds a check with one line for each of `lus`, in alphabetical order.

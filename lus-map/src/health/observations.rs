@@ -5,6 +5,7 @@ use crate::health::{DaemonReports, Detail};
 use crate::logins::Logins;
 use crate::record::LuRecord;
 use crate::value::id::{ClientAddr, DaemonId, Epoch, LuId};
+use crate::value::time::Timestamp;
 
 /// The state that a caller of [`assemble`](super::assemble()) has read from RADOS, the monitors and the daemons. A
 /// field that is left at its default raises no health check, so each caller fills in only the fields that it can afford
@@ -33,6 +34,10 @@ pub struct Observations {
     pub resyncs: Vec<Resync>,
     /// Mirrored LUs that might not survive the loss of this site.
     pub unprotected: Vec<(LuId, MissingCopy)>,
+    /// Mirrored LUs whose copy has stopped advancing.
+    pub behind: Vec<(LuId, CopyLag)>,
+    /// LUs whose image was promoted in a way that LUS cannot judge.
+    pub unverified: Vec<LuId>,
     /// The status of each LU's image and lock.
     pub lus: Vec<LuStatus>,
     /// The daemons' own health reports, and the daemons that did not respond.
@@ -48,6 +53,19 @@ pub struct Resync {
     pub cause: String,
     /// True if the change was made at another site, so that the image here is the copy.
     pub is_copy: bool,
+    /// True if the image here is the primary.
+    pub is_primary: bool,
+}
+
+/// Why the copy of a mirrored image has stopped advancing.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CopyLag {
+    /// No mirror snapshot has followed the one of this time.
+    NoSnapshot(Timestamp),
+    /// A site has not received the mirror snapshots that follow the one of this time.
+    NoTransfer(Timestamp),
+    /// No site replays the journal.
+    NoReplay,
 }
 
 /// Why a mirrored image has no copy that would survive the loss of its site.

@@ -93,6 +93,31 @@ pub fn unsafe_option(image: &ImageSpec, option: &str, found: &str, wanted: &str,
     )
 }
 
+/// Describes a journal that can tear a sector of `image`, and how to correct it. `level` is `image` or `pool` if that sets
+/// `rbd_journal_max_payload_bytes`, and `None` if the journal's objects are too small.
+pub fn tearing_journal(image: &ImageSpec, level: Option<&str>) -> String {
+    const OPTION: &str = "rbd_journal_max_payload_bytes";
+    let (cause, remedy) = match level {
+        Some("pool") => (
+            format!("its pool sets {OPTION}"),
+            command!("rbd config pool remove {} {}", image.pool(), OPTION),
+        ),
+        Some(_) => (format!("it sets {OPTION}"), command!("rbd config image remove {} {}", image, OPTION)),
+        None => (
+            "its journal has objects below 128 KiB; a new journal makes a mirror start with a full copy"
+                .to_owned(),
+            command!(
+                "rbd feature disable {} journaling && rbd feature enable {} journaling --journal-object-size 16M",
+                image,
+                image
+            ),
+        ),
+    };
+    format!(
+        "a failover can leave a sector of image {image} half written, because {cause}; while it is not served, run: {remedy}"
+    )
+}
+
 #[cfg(test)]
 mod tests {
     use std::process::Command;

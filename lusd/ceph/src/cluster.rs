@@ -20,7 +20,7 @@ use crate::{
     ClientAddr, ClusterOptions, Errno, Error, Pool, Result,
     config_file::check_config_files,
     error::{blocking, blocking_untracked, check, cstring, name_cstring},
-    options::{DEFAULTS, IMAGE_SAFETY, MISSING_IN_OLD_RELEASES, THROTTLES},
+    options::{DEFAULTS, IMAGE_SAFETY, JOURNAL_PAYLOAD, MISSING_IN_OLD_RELEASES, THROTTLES},
     pending::Pending,
     reaper,
 };
@@ -396,6 +396,7 @@ fn configure(handle: &Handle, options: &ClusterOptions) -> Result<()> {
         for option in THROTTLES {
             conf_set(handle, option, c"0")?;
         }
+        conf_set(handle, JOURNAL_PAYLOAD.0, JOURNAL_PAYLOAD.1)?;
         for (option, ceph_default, ours) in DEFAULTS {
             if conf_get(handle.0, option).is_ok_and(|found| found == ceph_default) {
                 conf_set(handle, option, ours)?;

@@ -16,6 +16,8 @@ use lusd_ceph_sys as sys;
 const DIRECTORY: &str = "rbd_directory";
 /// The object that lists the images in the trash.
 const TRASH: &str = "rbd_trash";
+/// The object that lists a pool's namespaces.
+const NAMESPACES: &str = "rbd_namespace";
 /// The object that lists the mirrored images.
 pub const MIRRORING: &str = "rbd_mirroring";
 /// Number of ids looked up per operation. An OSD returns at most 1024 omap values at a time.
@@ -99,6 +101,30 @@ impl Pool {
             mirrored.extend(found.keys().filter_map(|key| key.strip_prefix("image_")).map(str::to_owned));
         }
         Ok(mirrored)
+    }
+
+    /// Returns the global ID of an image, or `None` if it is not mirrored.
+    ///
+    /// # Errors
+    /// As [`find_images`](Self::find_images).
+    pub async fn mirror_id(&self, image_id: &str) -> Result<Option<String>> {
+        let found = self.values(MIRRORING, &[format!("image_{image_id}")]).await?;
+        let decode =
+            |raw: &Bytes| raw.get(VERSION_BYTES..).and_then(text).ok_or_else(|| malformed(MIRRORING));
+        found.values().next().map(decode).transpose()
+    }
+
+    /// Lists the RBD namespaces of the pool. `self` must be in the default namespace.
+    ///
+    /// # Errors
+    /// Any RADOS error.
+    pub async fn namespaces(&self) -> Result<Vec<String>> {
+        const PREFIX: &str = "name_";
+        let keys = match self.snapshot(NAMESPACES, PREFIX).await {
+            Err(error) if error.is_not_found() => return Ok(Vec::new()),
+            read => read?.omap.into_keys(),
+        };
+        Ok(keys.filter_map(|key| Some(key.strip_prefix(PREFIX)?.to_owned())).collect())
     }
 
     /// Returns the global IDs of the mirrored images by image ID. An image has the same global ID at every site.

@@ -10,7 +10,7 @@ use lusd_ceph_sys as sys;
 use crate::error::check;
 use crate::header::OPTION_PREFIX;
 use crate::image::Inner;
-use crate::options::IMAGE_SAFETY;
+use crate::options::{IMAGE_SAFETY, JOURNAL_PAYLOAD};
 use crate::pool_limit::blocking_in;
 use crate::{Error, ImageHeader, Pool, Result};
 
@@ -24,7 +24,12 @@ const OTHER_LIMITS: [&str; 4] =
 
 /// The names of the librbd options that LUS checks, and that [`ImageOptions`] therefore stores.
 pub(crate) fn checked() -> impl Iterator<Item = &'static str> {
-    IMAGE_SAFETY.into_iter().map(|(name, _)| name).chain(RATE_LIMITS).chain(OTHER_LIMITS)
+    IMAGE_SAFETY
+        .into_iter()
+        .map(|(name, _)| name)
+        .chain(RATE_LIMITS)
+        .chain(OTHER_LIMITS)
+        .chain([JOURNAL_PAYLOAD.0])
 }
 
 /// The librbd options that LUS checks (safety settings and QoS limits), each with its value and the level that sets it:
@@ -94,6 +99,12 @@ impl ImageOptions {
         values.any(|(value, _)| number(value) != Some(0))
     }
 
+    /// The limit on the size of a journal's entries in bytes, which is 0 for none, and the level that sets it.
+    pub(crate) fn journal_payload(&self) -> Option<(u64, &'static str)> {
+        let (value, level) = self.0.get(JOURNAL_PAYLOAD.0)?;
+        Some((scaled(value, 1024)?, level))
+    }
+
     /// Checks that an image with these options can be written safely.
     ///
     /// # Errors
@@ -125,13 +136,18 @@ fn entry(option: &sys::rbd_config_option_t) -> Option<(&'static str, (String, &'
 
 /// Parses a number in Ceph's option syntax, with an optional SI suffix such as `50M`.
 fn number(text: &str) -> Option<u64> {
+    scaled(text, 1000)
+}
+
+/// Parses a number whose suffix stands for a power of `base`.
+fn scaled(text: &str, base: u64) -> Option<u64> {
     let end = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
     let (digits, unit) = text.split_at(end);
     let power = match unit.trim().chars().next() {
         None => 0,
         Some(letter) => u32::try_from("BKMGTPE".find(letter.to_ascii_uppercase())?).ok()?,
     };
-    digits.parse::<u64>().ok()?.checked_mul(1000u64.checked_pow(power)?)
+    digits.parse::<u64>().ok()?.checked_mul(base.checked_pow(power)?)
 }
 
 impl Pool {

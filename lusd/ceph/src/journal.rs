@@ -7,14 +7,58 @@
 use lusd_ceph_sys as sys;
 
 use crate::error::check;
-use crate::{Error, Features, Image, MirrorState, Pool, ReadOp, Result};
+use crate::{Error, Features, Image, ImageOptions, MirrorState, Pool, ReadOp, Result};
 
 /// The omap key of a journal's header with the number of objects over which its entries rotate.
 const SPLAY_WIDTH: &str = "splay_width";
 /// Image metadata whose only purpose is the side effect of setting it.
 const METADATA_KEY: &str = "lus_journal";
+/// The omap key of a journal's header with the binary logarithm of its objects' size.
+const ORDER: &str = "order";
+/// The bytes that frame each entry in a journal's object (`journal::Entry::get_fixed_size`).
+const ENTRY_FRAME_BYTES: u64 = 33;
+/// The bytes of an entry that precede a write's data (`journal::AioWriteEvent::get_fixed_size`).
+const EVENT_HEADER_BYTES: u64 = 44;
+/// The largest logical block.
+const SECTOR_BYTES: u64 = 4096;
+
+/// The setting that makes librbd split a write inside a sector. A failover can then leave that sector half written.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TearingJournal {
+    /// `rbd_journal_max_payload_bytes`, with the level that sets it: `pool` or `image`.
+    Payload(&'static str),
+    /// The journal's objects are too small for an entry.
+    ObjectSize,
+}
+
+impl TearingJournal {
+    fn of(object_bytes: u64, (payload, level): (u64, &'static str), write_bytes_max: u64) -> Option<Self> {
+        let room = object_bytes.saturating_sub(ENTRY_FRAME_BYTES);
+        let entry = if payload == 0 { room } else { payload.min(room) };
+        let data = entry.saturating_sub(EVENT_HEADER_BYTES);
+        let is_safe = data >= write_bytes_max || (data > 0 && data.is_multiple_of(SECTOR_BYTES));
+        (!is_safe).then_some(if level == "client" { Self::ObjectSize } else { Self::Payload(level) })
+    }
+}
 
 impl Image {
+    /// Returns the setting with which the image's journal would tear a write of up to `write_bytes_max` bytes. librbd reads
+    /// the settings when it takes the lock. `pool` holds the image's header.
+    ///
+    /// # Errors
+    /// Any RADOS or librbd error.
+    pub async fn tearing_journal(&self, pool: &Pool, write_bytes_max: u64) -> Result<Option<TearingJournal>> {
+        if !self.features().await?.contains(Features::JOURNALING) {
+            return Ok(None);
+        }
+        let object = format!("journal.{}", self.id());
+        let header = pool.read(&object, ReadOp::new().omap_vals_by_keys([ORDER])).await?;
+        let object_bytes = header.omap.get(ORDER).and_then(|raw| 1u64.checked_shl((*raw.first()?).into()));
+        let object_bytes = object_bytes.ok_or(Error::Malformed { object, what: "journal header" })?;
+        let payload = self.call("rbd_config_image_list", ImageOptions::of_image).await?.journal_payload();
+        Ok(payload.and_then(|payload| TearingJournal::of(object_bytes, payload, write_bytes_max)))
+    }
+
     /// Checks that a mirrored journal has room for a maintenance operation. librbd ignores a refused entry
     /// (`Journal::append_op_event`), so the other site would never learn of the operation.
     ///
@@ -46,5 +90,26 @@ impl Image {
         .await?;
         // librbd stores the positions at once after a maintenance operation, and otherwise only after 5 s.
         self.set_metadata(METADATA_KEY, Some("renewed")).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::TearingJournal::{self, ObjectSize, Payload};
+
+    #[test]
+    fn journal_tears_unless_its_entries_hold_whole_sectors_or_whole_writes() {
+        for (order, payload, expected) in [
+            (24, (65580, "client"), None),
+            (17, (65580, "client"), None),
+            (16, (65580, "client"), Some(ObjectSize)),
+            (24, (16384, "image"), Some(Payload("image"))),
+            (24, (44, "image"), Some(Payload("image"))),
+            (24, (16428, "pool"), None),
+            (24, (0, "pool"), None),
+            (23, (0, "pool"), Some(Payload("pool"))),
+        ] {
+            assert_eq!(TearingJournal::of(1 << order, payload, 8 << 20), expected, "{order} {payload:?}");
+        }
     }
 }

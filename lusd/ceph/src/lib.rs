@@ -86,6 +86,7 @@ pub use heap::{heap_bytes, limit_thread_caches, release_heap};
 pub use image::{Image, ImageUpdates, Layout, OpenMode};
 pub use image_options::ImageOptions;
 pub use io::{FinishedRead, IO_MAX_BYTES, RANGE_MAX_BYTES, SubmitError, Token, WRITE_MAX_BUFFERS};
+pub use journal::TearingJournal;
 pub use key_source::{KeyProblem, KeySource};
 pub use lusd_completion::{Completed, CompletionQueue, Errno, Mapped, OpBuffers, QueueWaiter};
 pub use migration::{Migration, MigrationState};

@@ -12,6 +12,10 @@ use crate::{Image, Pool, Result, error::check, pool_limit::blocking_in};
 const PAGE: usize = 256;
 /// The status description that rbd-mirror reports for an image that is primary at its own site.
 const PRIMARY: &str = "local image is primary";
+/// The status description of a copy that has diverged from the primary.
+const SPLIT_BRAIN: &str = "split-brain";
+/// The field that the description has while rbd-mirror is replaying a journal.
+const IS_REPLAYING_JOURNAL: &str = "entries_behind_primary";
 /// The status description that librbd makes up for a site without a report.
 const NOT_FOUND: &str = "status not found";
 /// The field that rbd-mirror adds to its status description once the copy has a complete mirror snapshot.
@@ -53,6 +57,19 @@ impl PeerReports {
     /// Whether no site has reported anything.
     pub fn are_missing(&self) -> bool {
         self.0.iter().all(|(report, _)| report.is_empty() || report == NOT_FOUND)
+    }
+
+    /// Whether another site has last reported that it copies snapshots from here, rather than that it has its own data.
+    /// `None` if no site has reported either.
+    pub fn show_following(&self) -> Option<bool> {
+        let any = |text: &str| self.0.iter().any(|(report, _)| report.contains(text));
+        if any(IS_REPLAYING) { Some(true) } else { (any(PRIMARY) || any(SPLIT_BRAIN)).then_some(false) }
+    }
+
+    /// Whether other sites have reported on an image with a journal, and none is replaying it or has the primary.
+    pub fn show_stopped_journal(&self) -> bool {
+        let is_primary = self.0.iter().any(|(report, _)| report == PRIMARY);
+        !self.are_missing() && !is_primary && !self.running().any(|it| it.contains(IS_REPLAYING_JOURNAL))
     }
 
     /// Whether the image is primary at a running site.

@@ -44,11 +44,12 @@ pub(crate) const THROTTLES: [&str; 2] = ["objecter_inflight_ops", "objecter_infl
 ///
 /// - `ms_tcp_prefetch_max_size`: with Ceph's default, the reply to a 4 KiB read takes several system calls. With ours,
 ///   one call reads several replies.
-/// - `rbd_journal_max_payload_bytes`: librbd splits a write into journal entries of this size, of which 44 bytes are a
-///   header. If the owner dies between two entries, the replay applies only the first. With Ceph's default, that would
-///   tear a sector. Ours holds 64 KiB, the largest physical block.
-pub(crate) const DEFAULTS: [(&str, &str, &CStr); 2] =
-    [("ms_tcp_prefetch_max_size", "4096", c"32768"), ("rbd_journal_max_payload_bytes", "16384", c"65580")];
+pub(crate) const DEFAULTS: [(&str, &str, &CStr); 1] = [("ms_tcp_prefetch_max_size", "4096", c"32768")];
+
+/// The size of the entries into which librbd splits a journaled write, with the value that a client for image I/O always
+/// has. If the owner dies between two entries, the replay applies only the first. With Ceph's default, that would tear a
+/// sector. Ours holds 64 KiB, the largest physical block, after a header of 44 bytes.
+pub(crate) const JOURNAL_PAYLOAD: (&str, &CStr) = ("rbd_journal_max_payload_bytes", c"65580");
 
 /// Settings for [`Cluster::connect`](crate::Cluster::connect). Later sources override earlier ones: the configuration
 /// file, `CEPH_ARGS`, `argv`, `keyring`, `options`, `monitors`.

@@ -13,6 +13,8 @@ use crate::{Errno, Image, Pool, ReadOp, ReadReply, Result, WriteOp};
 const READER_TIMEOUT_S: u64 = 180;
 /// The header's omap key for the access timestamp: seconds and nanoseconds, each a little-endian `u32`.
 const ACCESS_KEY: &str = "access_timestamp";
+/// The header's omap key for the image's creation time, which is also its first access timestamp.
+const CREATE_KEY: &str = "create_timestamp";
 /// The header's omap key for the highest snapshot ID so far.
 const SEQUENCE_KEY: &str = "snap_seq";
 /// The header's xattr that keeps a rewound timestamp, as `SECONDS HIGHEST_SNAPSHOT_ID`.
@@ -26,18 +28,23 @@ fn accessed_s(header: &ReadReply) -> Option<u64> {
     Some(u32::from_le_bytes(*header.omap.get(ACCESS_KEY)?.first_chunk()?).into())
 }
 
+/// Whether the access timestamp is still that of the creation. A resync creates an image that has old snapshots.
+fn is_unread(header: &ReadReply) -> bool {
+    header.omap.get(ACCESS_KEY) == header.omap.get(CREATE_KEY)
+}
+
 /// The time of the last recorded read that may concern the snapshot `id`.
 fn last_read_s(header: &ReadReply, id: u64) -> Option<u64> {
     let rewound = || {
         let (seconds, highest) = str::from_utf8(header.xattrs.get(REWOUND_XATTR)?).ok()?.split_once(' ')?;
         (id <= highest.parse().ok()?).then_some(seconds.parse().ok()?)
     };
-    accessed_s(header).max(rewound())
+    accessed_s(header).filter(|_| !is_unread(header)).max(rewound())
 }
 
 impl Pool {
     async fn read_access_time(&self, image_id: &str) -> Result<ReadReply> {
-        let op = ReadOp::new().xattrs().omap_vals_by_keys([ACCESS_KEY, SEQUENCE_KEY]);
+        let op = ReadOp::new().xattrs().omap_vals_by_keys([ACCESS_KEY, CREATE_KEY, SEQUENCE_KEY]);
         self.read(&Image::header_object_of(image_id), op).await
     }
 
@@ -52,6 +59,7 @@ impl Pool {
         let Some(accessed) = accessed_s(&header).filter(|accessed| *accessed > cutoff) else { return Ok(()) };
         let highest = header.omap.get(SEQUENCE_KEY).and_then(|raw| raw.first_chunk());
         let highest = highest.map_or(u64::MAX, |raw| u64::from_le_bytes(*raw));
+        let highest = if is_unread(&header) { 0 } else { highest };
         // The upper half, which is zero, becomes the nanoseconds.
         let rewound = accessed.saturating_sub(READER_TIMEOUT_S).min(cutoff).to_le_bytes();
         let op = WriteOp::new()

@@ -8,6 +8,7 @@
 pub mod clients;
 pub mod fencer;
 pub mod images;
+mod journal;
 pub mod librbd;
 pub(crate) mod lock;
 pub mod pool_usage;
@@ -190,9 +191,9 @@ pub trait ImageSnapshots: Send + Sync + 'static {
         name: &'a str,
     ) -> Boxed<'a, Result<Option<lusd_safeguards::MirrorWait>, Error>>;
 
-    /// Returns a task that stamps the snapshots of a mirrored image, and marks it for a resync if a full copy meets an
-    /// untrimmed snapshot. The task keeps the image open.
-    fn watch_mirror(&self, _on_failure: Box<dyn Fn(&Error) + Send>) -> Option<Boxed<'static, ()>> {
+    /// Returns a task that stamps the snapshots of a mirrored image, and calls `on_unsafe_journal` with a description if the
+    /// image's journal can tear a sector. The task keeps the image open.
+    fn watch_mirror(&self, _on_unsafe_journal: Box<dyn FnOnce(String) + Send>) -> Option<Boxed<'static, ()>> {
         None
     }
 

@@ -1,9 +1,9 @@
 //! Keeps operations of librbd and rbd-mirror from losing data. The daemon and `lus` both use these safeguards.
 //!
 //! - `mirror_guard` delays the removal of a snapshot that rbd-mirror still needs.
-//! - `untrimmed` detects a full copy by rbd-mirror that meets a removed snapshot.
 //! - `resync` marks an image whose copy at another site may be wrong.
 //! - `stamp` sends the time of each mirror snapshot to the other site.
+//! - `protection` tells whether a primary has a dependable and recent copy.
 //! - `promotion` promotes a copy so that its data is from one known moment.
 //! - `direct_copy_up` creates a clone's objects before a flatten or a write could lose them.
 //!
@@ -14,13 +14,13 @@
 mod direct_copy_up;
 mod mirror_guard;
 mod promotion;
+mod protection;
 mod resync;
 mod stamp;
-mod untrimmed;
 
 pub use direct_copy_up::{copy_up_all, copy_up_directly};
 pub use mirror_guard::{MirrorWait, mirror_wait, remove_unless_mirror_needs};
-pub use promotion::{CopyState, DataState, MirroredImage, awaits_confirmation};
+pub use promotion::{CopyState, DataState, MirroredImage, UNVERIFIED_KEY, record_arrival};
+pub use protection::{Lag, MAX_AGE_KEY, Unprotected, lag, unprotected};
 pub use resync::{RESYNC_KEY, ResyncMark, mark_for_resync, resync_mark};
-pub use stamp::{STAMP_KEY, Unprotected, stamp_snapshots, unprotected};
-pub use untrimmed::watch_full_copies;
+pub use stamp::{STAMP_KEY, stamp_snapshots};

@@ -8,14 +8,13 @@
 //! * is part of a transfer that has begun, even an interrupted one, or
 //! * follows a user snapshot in a transfer that is still to come.
 //!
-//! LUS foresees a resync only if it has asked for one. `untrimmed` reports the other full copies.
+//! LUS foresees a resync only if it has asked for one. Before any other full copy, the administrator waits for trimming.
 
 use std::collections::BTreeMap;
 
 use lusd_ceph::{Image, Pool, Result, SnapshotEntry, SnapshotKind};
 
 use crate::resync::{awaits_resync, mark_for_resync};
-use crate::untrimmed::record_removal;
 
 /// Begins the name of the snapshot up to which journal-based mirroring is making a full copy.
 const SYNC_POINT_PREFIX: &str = ".rbd-mirror.";
@@ -52,7 +51,7 @@ pub(crate) fn sync_point(entries: &[SnapshotEntry]) -> Option<u64> {
 }
 
 /// Whether one of `ids` is newer than a snapshot that stays. Only then can their removal harm a later full copy.
-pub(crate) fn follows_kept_snapshot(entries: &[SnapshotEntry], ids: &[u64]) -> bool {
+fn follows_kept_snapshot(entries: &[SnapshotEntry], ids: &[u64]) -> bool {
     let oldest = entries.iter().find(|it| it.kind != SnapshotKind::Mirror && !ids.contains(&it.id));
     oldest.is_some_and(|oldest| ids.iter().any(|id| *id > oldest.id))
 }
@@ -145,7 +144,6 @@ pub async fn remove_unless_mirror_needs(
         Some(_) => mark_for_resync(pool, image.id(), CAUSE).await?,
         None => {}
     }
-    record_removal(pool, image.id(), entry.id).await?;
     match entry.kind {
         SnapshotKind::Trashed => image.finish_snapshot_removal(entry.id).await?,
         _ => image.remove_snapshot(&entry.name).await?,

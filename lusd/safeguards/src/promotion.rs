@@ -20,17 +20,21 @@ use std::pin::pin;
 use std::time::Duration;
 
 use lusd_ceph::{
-    Errno, Error, Features, HistoryEdit, Image, ImageHeader, MirrorHistory, MirrorState, OpenMode, Pool,
-    Result, SnapshotEntry, WriteOp,
+    Errno, Error, Features, HistoryEdit, Image, ImageHeader, ImageLocation, MirrorHistory, MirrorState,
+    OpenMode, Pool, Result, SnapshotEntry, WriteOp,
 };
 use tokio::time::{Instant, sleep, timeout};
 
 use self::plan::Plan;
 use crate::mirror_guard::sync_point;
+use crate::resync::{RESYNC_KEY, resync_mark};
 use crate::stamp::{STAMP_KEY, Stamp, stamp};
 
 /// The header's attribute with the [`Record`]. Unlike metadata, it does not reach copies and clones.
 const RECORD_XATTR: &str = "lus.promotion";
+/// The metadata key of an image that is served although LUS cannot tell how it was promoted. The value is the image's ID,
+/// so that the mark does not apply to copies and clones.
+pub const UNVERIFIED_KEY: &str = "lus_unverified";
 /// A copy's first transfer begins within this time after its creation.
 const FIRST_TRANSFER_US: u64 = 3_600_000_000;
 
@@ -146,25 +150,25 @@ impl Record {
     }
 }
 
-/// Returns whether a primary image must not be served before an administrator [accepts](MirroredImage::accept) its data.
-/// That is so if it is unverified, and still has the stamp of another site. Any other image from another site is accepted
-/// now, because librbd will remove the snapshots that show how it was promoted.
+/// [Accepts](MirroredImage::accept) a primary that still has the stamp of another site, without a confirmation. Returns
+/// whether the image has [`UNVERIFIED_KEY`].
 ///
 /// # Errors
-/// Any error from reading the image.
-pub async fn awaits_confirmation(pool: &Pool, image_id: &str) -> Result<bool> {
-    let header = pool.image_header(image_id, &[STAMP_KEY]).await?;
-    if !Stamp::of(&header).is_some_and(|stamp| stamp.is_from_other_site(pool)) {
-        return Ok(false);
-    }
-    let Some(image) = MirroredImage::read(pool, image_id).await?.filter(|image| !image.has_journal()) else {
-        return Ok(false);
+/// Any error from librbd or RADOS.
+pub async fn record_arrival(pool: &Pool, image_id: &str) -> Result<bool> {
+    let header = pool.image_header(image_id, &[STAMP_KEY, UNVERIFIED_KEY]).await?;
+    let Some(stamp) = Stamp::of(&header).filter(|stamp| stamp.image_id != image_id) else {
+        return Ok(header.metadata.get(UNVERIFIED_KEY).is_some_and(|id| id == image_id));
     };
-    if !image.is_unverified()
-        && let Err(error) = image.accept().await
-    {
-        tracing::debug!(%error, "cannot replace the other site's stamp; the next snapshot will");
+    // A clone or a local copy inherits the stamp of its source.
+    if pool.find_images(&[stamp.image_id]).await? != [ImageLocation::Gone] {
+        return Ok(false);
     }
+    let Some(image) = MirroredImage::read(pool, image_id).await? else {
+        // The stamp must not count if mirroring is enabled later.
+        return pool.set_image_metadata(image_id, STAMP_KEY, None).await.map(|()| false);
+    };
+    image.accept(false).await?;
     Ok(image.is_unverified())
 }
 
@@ -172,6 +176,7 @@ pub async fn awaits_confirmation(pool: &Pool, image_id: &str) -> Result<bool> {
 pub struct MirroredImage {
     pool: Pool,
     id: String,
+    global_id: String,
     header: ImageHeader,
     history: MirrorHistory,
     /// Set for a copy of snapshot-based mirroring that can be promoted.
@@ -185,14 +190,16 @@ impl MirroredImage {
     /// # Errors
     /// Any error from librbd or RADOS.
     pub async fn read(pool: &Pool, id: &str) -> Result<Option<Self>> {
-        if pool.mirrored_images(&[id.to_owned()]).await?.is_empty() {
-            return Ok(None);
-        }
+        let Some(global_id) = pool.mirror_id(id).await? else { return Ok(None) };
         // The stamp comes last, so that it is at least as new as the snapshots.
-        let (history, header) = (pool.mirror_history(id).await?, pool.image_header(id, &[STAMP_KEY]).await?);
+        let (history, header) = (
+            pool.mirror_history(id).await?,
+            pool.image_header(id, &[STAMP_KEY, RESYNC_KEY, UNVERIFIED_KEY]).await?,
+        );
         let mut image = Self {
             pool: pool.clone(),
             id: id.to_owned(),
+            global_id,
             header,
             history,
             plan: None,
@@ -217,20 +224,74 @@ impl MirroredImage {
         self.state
     }
 
+    /// Why the data that came from the other site may be wrong whatever [`Self::state`] says, as health reports it there.
+    pub fn defect(&self) -> Option<String> {
+        let mark = resync_mark(&self.header, &self.global_id);
+        // A primary with its own mark is the good image, and so is a clone that was made here.
+        let (mark, is_copied) = match self.state {
+            CopyState::Incomplete => return None,
+            CopyState::Copy { .. } => (mark, true),
+            CopyState::Primary { data, is_by_lus } => (
+                mark.filter(|mark| mark.image_id != self.id),
+                is_by_lus || (data.is_certain() && !self.has_journal()),
+            ),
+        };
+        let is_clone = is_copied && self.header.head_parent().is_some();
+        mark.map(|mark| format!("it was copied after {} without a resync", mark.cause)).or_else(|| {
+            is_clone.then(|| "it is the copy of a clone, and can lack its parent's data".to_owned())
+        })
+    }
+
+    /// The user snapshots that certainly have the data of their originals, also after a promotion. Oldest first.
+    pub fn sound_snapshots(&self) -> Vec<&SnapshotEntry> {
+        let (CopyState::Copy { data, .. } | CopyState::Primary { data, .. }) = self.state else {
+            return Vec::new();
+        };
+        let is_sound = (data.is_certain() || data == DataState::Mixed) && self.defect().is_none();
+        if is_sound { plan::transferred_snapshots(&self.history.entries) } else { Vec::new() }
+    }
+
     /// Whether another tool has promoted the image, so that it may mix the data of two points in time.
     pub fn is_unverified(&self) -> bool {
         self.state == CopyState::Primary { data: DataState::Unknown, is_by_lus: false }
     }
 
-    /// Accepts the data of a primary that has come from another site, by replacing that site's stamp.
+    /// Whether the image [is unverified](Self::is_unverified), and its promotion is known to have been forced.
     ///
     /// # Errors
-    /// Any error from RADOS.
-    pub async fn accept(&self) -> Result<()> {
-        let has_arrived = Stamp::of(&self.header).is_some_and(|stamp| stamp.is_from_other_site(&self.pool));
-        if !has_arrived || !matches!(self.state, CopyState::Primary { .. }) {
+    /// Any error from librbd.
+    pub async fn was_forced_by_other_tool(&self) -> Result<bool> {
+        if !self.is_unverified() || self.has_journal() {
+            return Ok(self.is_unverified() && sync_point(&self.history.entries).is_some());
+        }
+        let image = Image::open_by_id(&self.pool, &self.id, OpenMode::ReadOnly).await?;
+        let reports = image.peer_reports().await;
+        image.close().await?;
+        let stamp = Stamp::of(&self.header);
+        let is_own = stamp.as_ref().is_some_and(|stamp| stamp.image_id == self.id);
+        let stamp = stamp.filter(|_| !is_own);
+        Ok(!is_own && plan::shows_force(&self.history.entries, stamp.as_ref(), reports?.show_following()))
+    }
+
+    /// Takes over a primary that has come from another site, by replacing that site's stamp. librbd will remove the
+    /// snapshots that show how it was promoted, so an unverified image gets [`UNVERIFIED_KEY`]. A confirmation removes that.
+    ///
+    /// # Errors
+    /// Any error from librbd or RADOS.
+    pub async fn accept(&self, is_confirmed: bool) -> Result<()> {
+        if !matches!(self.state, CopyState::Primary { .. }) {
+            return Ok(());
+        }
+        let has_arrived = self.foreign_stamp().is_some();
+        if is_confirmed && self.header.metadata.contains_key(UNVERIFIED_KEY) {
+            self.pool.set_image_metadata(&self.id, UNVERIFIED_KEY, None).await?;
+        } else if !is_confirmed && has_arrived && self.is_unverified() {
+            tracing::warn!("the image was promoted without lus map promote, and may have half of a transfer");
+            self.pool.set_image_metadata(&self.id, UNVERIFIED_KEY, Some(&self.id)).await?;
+        }
+        if !has_arrived {
             Ok(())
-        } else if self.is_unverified() {
+        } else if self.was_forced_by_other_tool().await? {
             Stamp::before_full_copy(&self.id).store(&self.pool).await
         } else {
             stamp(&self.pool, &self.id).await

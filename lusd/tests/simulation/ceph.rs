@@ -239,8 +239,7 @@ impl RadosClient for SimClient {
             }
             let open = Image::open(&self.client, &self.env.oracle, lu_index(&lu.id));
             let image = self.env.step(["open", "opened"], open).await?;
-            let facts =
-                ImageFacts { exclusive_lock: true, non_primary: false, unconfirmed: false, same_image: true };
+            let facts = ImageFacts { exclusive_lock: true, non_primary: false, same_image: true };
             let image = Box::new(SimImage { env: self.env.clone(), image, closed: AtomicBool::new(false) });
             Ok(Ok(Opened { image, facts }))
         })

@@ -154,6 +154,18 @@ async fn journal_entries_of_a_write_contain_whole_blocks() {
     assert!(pieces.iter().all(|len| len % (64 << 10) == 0), "{pieces:?}");
 }
 
+/// A resync creates an image whose snapshots can expire at once.
+#[tokio::test]
+async fn creation_of_an_image_does_not_count_as_a_read() {
+    let (pool, name) = (pool().await, unique("unread"));
+    pool.create_image(&name, MIB, CreateOptions::default()).await.unwrap();
+    let image = Image::open(&pool, &name, OpenMode::ReadWrite).await.unwrap();
+    assert!(!pool.has_recent_read(image.id(), 1).await.unwrap());
+    pool.rewind_access_time(image.id()).await.unwrap();
+    assert!(!pool.has_recent_read(image.id(), 1).await.unwrap());
+    remove(&pool, image).await;
+}
+
 #[tokio::test]
 async fn image_can_be_created_listed_resized_and_removed() {
     let pool = pool().await;

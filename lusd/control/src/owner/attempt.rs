@@ -152,9 +152,7 @@ impl AcquireError {
     pub(super) fn code(&self) -> Code {
         match self {
             Self::Obstacle(Obstacle::ForeignHolder(_)) | Self::Contended(_) => Code::ForeignHolder,
-            Self::Obstacle(Obstacle::OtherImage | Obstacle::NonPrimary | Obstacle::UnconfirmedPromotion) => {
-                Code::ImageChanged
-            }
+            Self::Obstacle(Obstacle::OtherImage | Obstacle::NonPrimary) => Code::ImageChanged,
             Self::Absent(ImageUnavailable::Quarantined(_) | ImageUnavailable::UnsafeOption(_))
             | Self::Quarantined(_) => Code::LuQuarantined,
             Self::Ceph(error) if error.is_not_found() => Code::ImageMissing,

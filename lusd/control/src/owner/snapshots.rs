@@ -45,8 +45,6 @@ const LISTED_POLL_LARGE: Duration = Duration::from_millis(20);
 const QUEUE: usize = 8;
 /// How long health reports a refused snapshot if no other snapshot follows.
 const REFUSAL_REPORTED: Duration = Duration::from_secs(24 * 3600);
-/// How long health reports a failed check of the mirror. This outlasts the interval between two failures.
-const UNCHECKED_REPORTED: Duration = Duration::from_secs(90);
 
 /// Tells whether a RADOS client's address belongs to a daemon.
 type ClientFilter = Box<dyn Fn(&str) -> bool + Send + Sync>;
@@ -160,7 +158,7 @@ impl SnapshotWorker {
         if let Some(refusals) = steps.image.refusals() {
             task.spawn(report_refusals(service.clone(), unit.id, refusals));
         }
-        if let Some(watch) = steps.image.watch_mirror(Box::new(report_unchecked(service.clone(), unit.id))) {
+        if let Some(watch) = steps.image.watch_mirror(Box::new(report_journal(service.clone(), unit.id))) {
             task.spawn(lusd_common::crash_context::inherit(watch.in_current_span()));
         }
         task.spawn(lusd_common::crash_context::inherit(steps.run(lock.clone()).in_current_span()));
@@ -188,9 +186,8 @@ impl SnapshotWorker {
 impl Drop for SnapshotWorker {
     fn drop(&mut self) {
         self.queues.0.lock().remove(&self.lu);
-        for code in [Code::SnapshotRefused, Code::MirrorUnchecked] {
-            self.service.health_checks.clear(code, &HealthSubject::Lu(self.lu));
-        }
+        self.service.health_checks.clear(Code::SnapshotRefused, &HealthSubject::Lu(self.lu));
+        self.service.health_checks.clear(Code::ImageOption, &journal_of(self.lu));
     }
 }
 
@@ -207,16 +204,16 @@ async fn report_refusals(service: Arc<BlockService>, lu: LuId, mut refusals: wat
     }
 }
 
-/// Returns a callback that reports a failed check for an early full copy.
-fn report_unchecked(service: Arc<BlockService>, lu: LuId) -> impl Fn(&lusd_ceph::Error) {
-    move |error| {
-        let text = format!("cannot check its mirror for an early full copy: {error}");
-        service.health_checks.raise_for(
-            UNCHECKED_REPORTED,
-            Code::MirrorUnchecked,
-            HealthSubject::Lu(lu),
-            text,
-        );
+/// The subject of the check of an LU's journal. The image's other options have the LU itself as their subject.
+fn journal_of(lu: LuId) -> HealthSubject {
+    HealthSubject::Named(format!("journal of {lu}"))
+}
+
+/// Returns a callback that reports a journal that can tear a sector.
+fn report_journal(service: Arc<BlockService>, lu: LuId) -> impl FnOnce(String) {
+    move |text| {
+        warn!("{text}");
+        service.health_checks.raise(Code::ImageOption, journal_of(lu), text);
     }
 }
 

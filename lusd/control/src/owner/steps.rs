@@ -41,8 +41,6 @@ pub struct ImageFacts {
     pub exclusive_lock: bool,
     /// The image is a non-primary mirror.
     pub non_primary: bool,
-    /// Another tool has promoted the image, and no administrator has accepted its data.
-    pub unconfirmed: bool,
     /// The image is the one that was added to the map, not a new one with the same name.
     pub same_image: bool,
 }
@@ -157,12 +155,6 @@ pub enum Obstacle {
     /// The image is a non-primary mirror.
     #[error("the image is a non-primary mirror copy: promote it first")]
     NonPrimary,
-    /// The image may have been promoted without a rollback.
-    #[error(
-        "the image was not promoted by a completed lus map promote, so it may mix the data of two points in time; to serve it \
-         anyway: lus map promote LU --yes-i-really-mean-it"
-    )]
-    UnconfirmedPromotion,
     /// The image with this name is not the one that was added to the map.
     #[error("the image is not the one that was added: it was removed and created again")]
     OtherImage,
@@ -398,8 +390,6 @@ impl ImageFacts {
             Some(Obstacle::NoExclusiveLock)
         } else if self.non_primary {
             Some(Obstacle::NonPrimary)
-        } else if self.unconfirmed {
-            Some(Obstacle::UnconfirmedPromotion)
         } else {
             None
         }

@@ -1,10 +1,7 @@
 //! Implements the traits of [`rados`](crate::rados) with librados and librbd.
 
 use super::ImageSnapshots;
-use lusd_safeguards::{
-    MirrorWait, awaits_confirmation, mirror_wait, remove_unless_mirror_needs, stamp_snapshots,
-    watch_full_copies,
-};
+use lusd_safeguards::{MirrorWait, mirror_wait, remove_unless_mirror_needs, stamp_snapshots};
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -233,7 +230,6 @@ impl RadosClient for CephClient {
             let facts = ImageFacts {
                 exclusive_lock: features.contains(Features::EXCLUSIVE_LOCK),
                 non_primary: mirror == MirrorState::NonPrimary,
-                unconfirmed: mirror == MirrorState::Primary && awaits_confirmation(&pool, image_id).await?,
                 same_image: image.id() == image_id,
             };
             Ok(Ok(Opened {
@@ -416,10 +412,13 @@ impl ImageSnapshots for CephSnapshots {
         })
     }
 
-    fn watch_mirror(&self, on_failure: Box<dyn Fn(&Error) + Send>) -> Option<Boxed<'static, ()>> {
+    fn watch_mirror(&self, on_unsafe_journal: Box<dyn FnOnce(String) + Send>) -> Option<Boxed<'static, ()>> {
         let (image, pool) = (self.image.clone(), self.pool.clone());
         Some(Box::pin(async move {
-            tokio::join!(watch_full_copies(&image, &pool, on_failure), stamp_snapshots(&image, &pool));
+            tokio::join!(
+                stamp_snapshots(&image, &pool),
+                super::journal::watch(&image, &pool, on_unsafe_journal)
+            );
         }))
     }
 

@@ -1,6 +1,6 @@
 //! Decides, without I/O, which data a promotion gives a copy.
 
-use lusd_ceph::{HistoryEdit, SnapshotEntry, SnapshotKind};
+use lusd_ceph::{HistoryEdit, MirrorSnapshot, SnapshotEntry, SnapshotKind};
 
 use super::DataState;
 use crate::stamp::Stamp;
@@ -128,4 +128,36 @@ pub(super) fn after_foreign_promotion(entries: &[SnapshotEntry], stamp: Option<&
         _ if last.is_demotion => DataState::Complete,
         _ => DataState::Consistent(stamp.map(|stamp| stamp.time_us).filter(|time_us| *time_us != 0)),
     }
+}
+
+/// Whether the snapshots of an image that [`after_foreign_promotion`] cannot judge show that the promotion was forced.
+/// `is_followed` tells whether another site copies the image, or is `None` if no site says so.
+pub(super) fn shows_force(
+    entries: &[SnapshotEntry],
+    stamp: Option<&Stamp>,
+    is_followed: Option<bool>,
+) -> bool {
+    let mut mirrors = entries.iter().rev().filter_map(|entry| entry.mirror).peekable();
+    let since = std::iter::from_fn(|| mirrors.next_if(|it| it.is_primary && !it.is_demotion)).count();
+    match mirrors.next() {
+        // An orphan, or a transfer, unless it has brought the other site's last demotion.
+        Some(last) if !last.is_primary => {
+            let is_superseded = stamp.zip(last.source_id).is_some_and(|(stamp, id)| stamp.sequence >= id);
+            !last.is_demotion || !last.is_complete || is_superseded
+        }
+        // This site has cancelled its own demotion.
+        Some(_) if stamp.is_none() => false,
+        // librbd removes a demotion only once the other site follows, and with a later snapshot than the promotion's.
+        _ => is_followed.map_or(since == 1, |is_followed| !is_followed),
+    }
+}
+
+/// The user snapshots that belong to no unfinished transfer.
+pub(super) fn transferred_snapshots(entries: &[SnapshotEntry]) -> Vec<&SnapshotEntry> {
+    let is_ended = |it: MirrorSnapshot| it.is_primary || (it.is_complete && it.source_id.is_some());
+    let is_copy =
+        entries.iter().rev().find_map(|it| it.mirror).is_some_and(|it| !it.is_primary || it.is_demotion);
+    let is_transferred = |at: usize| entries[at..].iter().find_map(|it| it.mirror).map_or(!is_copy, is_ended);
+    let users = entries.iter().enumerate().filter(|(_, entry)| entry.kind == SnapshotKind::User);
+    users.filter(|(at, _)| is_transferred(*at)).map(|(_, entry)| entry).collect()
 }

@@ -3,7 +3,7 @@ use lusd_ceph::{MirrorSnapshot, SnapshotEntry, SnapshotKind};
 
 use super::DataState::{self, Consistent, Likely, Mixed, Outdated, Unknown};
 use super::Record;
-use super::plan::{after_foreign_promotion, after_pruning, base, plan};
+use super::plan::{after_foreign_promotion, after_pruning, base, plan, shows_force, transferred_snapshots};
 use crate::stamp::Stamp;
 
 /// Builds snapshots with the IDs 1, 2 and so on, and the times 10, 20 and so on. A copy's source has the ID plus 100.
@@ -129,6 +129,44 @@ fn foreign_promotion_is_trusted_only_if_its_last_transfer_is_left_and_complete()
             expected,
             "{snapshots}"
         );
+    }
+}
+
+#[test]
+fn promotion_counts_as_forced_only_with_evidence() {
+    for (snapshots, sequence, is_followed, expected) in [
+        ("P", Some(100), None, true),
+        ("u P", None, None, true),
+        ("X P", Some(100), None, true),
+        ("P P", Some(100), Some(false), true),
+        ("C I O O p p", Some(100), None, true),
+        ("d P", Some(100), None, true),
+        ("D P", Some(101), None, true),
+        // A planned promotion, before and after librbd has removed the demotion. The other site's report can be old.
+        ("D P", Some(100), Some(false), false),
+        ("P P", Some(100), Some(true), false),
+        ("P P", Some(100), None, false),
+        ("P", Some(100), Some(true), false),
+        ("P X P", None, None, false),
+    ] {
+        let stamp = sequence.map(stamp);
+        assert_eq!(shows_force(&history(snapshots), stamp.as_ref(), is_followed), expected, "{snapshots}");
+    }
+}
+
+#[test]
+fn snapshot_of_an_unfinished_transfer_does_not_count() {
+    for (snapshots, expected) in [
+        ("u C u I", &[1][..]),
+        ("u C u", &[1]),
+        ("u C u O p u", &[1, 6]),
+        ("u u C I", &[1, 2]),
+        ("u X u", &[1]),
+        ("u u", &[1, 2]),
+    ] {
+        let entries = history(snapshots);
+        let ids = Vec::from_iter(transferred_snapshots(&entries).iter().map(|entry| entry.id));
+        assert_eq!(ids, expected, "{snapshots}");
     }
 }
 

@@ -108,6 +108,11 @@ impl PoolNames {
         self.0.get(&id).map(String::as_str)
     }
 
+    /// The IDs of all pools.
+    pub(crate) fn ids(&self) -> impl Iterator<Item = i64> {
+        self.0.keys().copied()
+    }
+
     /// Fetches the pool names from the monitors.
     ///
     /// # Errors

@@ -4,7 +4,7 @@ use lus_map::{BlockSize, ImageSpec, Lu, LuRecord, LusMap, advice, command};
 use lus_spec::exact_size;
 use lusd_ceph::{
     Chain, Cluster, CreateOptions, Errno, Error, Features, Image, ImageHeader, ImageOptions, Locker,
-    MirrorState, OpenMode, Pool, ReadOp,
+    MirrorState, OpenMode, Pool, ReadOp, TearingJournal,
 };
 
 use crate::cli::error::{Failure, Kind, Result};
@@ -255,6 +255,19 @@ pub(crate) fn check_striping(image: &Image, spec: &ImageSpec, block_size: BlockS
     )))
 }
 
+/// Checks that the journal of a new disk cannot tear a sector. Existing disks only get a health warning.
+///
+/// # Errors
+/// EPERM with the command that corrects the setting.
+pub(crate) async fn check_journal(pool: &Pool, image: &Image, spec: &ImageSpec) -> Result<()> {
+    let level = match image.tearing_journal(pool, lusd_scsi::MAX_TRANSFER_BYTES).await? {
+        None => return Ok(()),
+        Some(TearingJournal::Payload(level)) => Some(level),
+        Some(TearingJournal::ObjectSize) => None,
+    };
+    Err(Failure::new(Errno::EPERM, advice::tearing_journal(spec, level)))
+}
+
 /// Returns the EROFS error for an image that is a non-primary mirror.
 pub(crate) fn non_primary_error(spec: &ImageSpec) -> Failure {
     Failure::new(
@@ -262,7 +275,7 @@ pub(crate) fn non_primary_error(spec: &ImageSpec) -> Failure {
         format!(
             "image {spec} is the copy of a mirror that is primary elsewhere; if that site is lost, follow doc/site.md, \
              and otherwise demote it there and run: {}",
-            command!("rbd mirror image promote {}", spec)
+            command!("lus map promote {}", spec)
         ),
     )
 }

@@ -1,13 +1,15 @@
-//! Inspects mirrored LUs for `lus health`: finds images that are primary at two sites, and copies that are missing
-//! or may be wrong.
+//! Inspects mirrored LUs for `lus health`: finds images that are primary at two sites, and copies that are missing,
+//! old or may be wrong.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
-use lus_map::health::{MissingCopy, Resync};
-use lus_map::{Backend, Lu, LuId, LusMap};
+use lus_map::health::{CopyLag, MissingCopy, Resync};
+use lus_map::{Backend, Lu, LuId, LusMap, Timestamp};
 use lusd_ceph::{Cluster, Features, ImageHeader, PeerReports, SnapshotEntry};
-use lusd_safeguards::{RESYNC_KEY, STAMP_KEY, Unprotected, resync_mark, unprotected};
+use lusd_safeguards::{
+    Lag, MAX_AGE_KEY, RESYNC_KEY, STAMP_KEY, UNVERIFIED_KEY, Unprotected, lag, resync_mark, unprotected,
+};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 
@@ -28,6 +30,8 @@ pub(crate) struct Findings {
     pub(crate) mirrored_clones: Vec<LuId>,
     pub(crate) resyncs: Vec<Resync>,
     pub(crate) unprotected: Vec<(LuId, MissingCopy)>,
+    pub(crate) behind: Vec<(LuId, CopyLag)>,
+    pub(crate) unverified: Vec<LuId>,
 }
 
 /// Inspects the mirrored LUs. Pools that cannot be queried are skipped.
@@ -46,13 +50,14 @@ pub(crate) async fn inspect(session: &Session, map: &LusMap) -> Findings {
         });
     }
     let mut found = Findings::default();
+    let now_us = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_micros() as u64;
     for (reports, images) in tasks.join_all().await {
         let has_reports = reports.is_some();
         let (mut reports, twice) = reports.unwrap_or_default();
         found.primary_twice.extend(twice);
         for MirroredImage { lu, image_id, global_id, header, entries } in images.unwrap_or_default() {
-            let why =
-                unprotected(&image_id, &header, &entries, &reports.remove(&image_id).unwrap_or_default());
+            let reports = reports.remove(&image_id).unwrap_or_default();
+            let why = unprotected(&image_id, &header, &entries, &reports);
             let why = why.filter(|why| has_reports || *why != Unprotected::NoReport);
             found.unprotected.extend(why.map(|why| match why {
                 Unprotected::NoPeer => (lu, MissingCopy::NoPeer),
@@ -60,7 +65,17 @@ pub(crate) async fn inspect(session: &Session, map: &LusMap) -> Findings {
                 Unprotected::FullCopy => (lu, MissingCopy::FullCopy),
                 Unprotected::OneTransfer => (lu, MissingCopy::OneTransfer),
             }));
-            if header.head_parent().is_some() && !header.features.contains(Features::NON_PRIMARY) {
+            let lag = lag(&header, &entries, &reports, now_us).filter(|_| why.is_none());
+            found.behind.extend(lag.map(|lag| match lag {
+                Lag::NoSnapshot(time_us) => (lu, CopyLag::NoSnapshot(Timestamp(time_us))),
+                Lag::NoTransfer(time_us) => (lu, CopyLag::NoTransfer(Timestamp(time_us))),
+                Lag::NoReplay => (lu, CopyLag::NoReplay),
+            }));
+            if header.metadata.get(UNVERIFIED_KEY) == Some(&image_id) {
+                found.unverified.push(lu);
+            }
+            let is_primary = !header.features.contains(Features::NON_PRIMARY);
+            if header.head_parent().is_some() && is_primary {
                 found.mirrored_clones.push(lu);
             }
             if let Some(mark) = resync_mark(&header, &global_id) {
@@ -68,6 +83,7 @@ pub(crate) async fn inspect(session: &Session, map: &LusMap) -> Findings {
                     lu,
                     cause: mark.cause.to_owned(),
                     is_copy: mark.image_id != image_id,
+                    is_primary,
                 });
             }
         }
@@ -103,7 +119,7 @@ async fn mirrored_images(cluster: &Cluster, units: &[Lu]) -> Option<Vec<Mirrored
         reads.spawn(async move {
             let read = async {
                 tokio::join!(
-                    pool.image_header(&image_id, &[RESYNC_KEY, STAMP_KEY]),
+                    pool.image_header(&image_id, &[RESYNC_KEY, STAMP_KEY, MAX_AGE_KEY, UNVERIFIED_KEY]),
                     pool.snapshot_entries(&image_id)
                 )
             };

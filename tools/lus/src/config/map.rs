@@ -5,10 +5,12 @@ mod arrival;
 mod copies;
 mod enable;
 mod file;
+mod groups;
 mod images;
 mod leftover_locks;
 pub(crate) mod lost;
 mod mirror_ids;
+mod other_images;
 mod promote;
 mod secrets;
 

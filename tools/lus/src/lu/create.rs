@@ -149,6 +149,7 @@ pub(crate) async fn validate_image(
     let checked = async {
         image::check_servable(pool, &image, spec).await?;
         image::check_striping(&image, spec, block_size)?;
+        image::check_journal(pool, &image, spec).await?;
         Size(image.size())
             .in_blocks(block_size)
             .map_err(|why| Failure::invalid(format!("image {spec}: {why}")))
@@ -222,7 +223,7 @@ pub(super) async fn add(session: &Session, lu: &LuName, identity: &Identity) -> 
     let notes = notes
         .into_iter()
         .chain(encryption(&pool, spec).await)
-        .chain(unconfirmed_promotion(&pool, spec).await)
+        .chain(unverified_promotion(&pool, spec).await)
         .chain(foreign_locks(session, &pool, &changed.map, lu).await?);
     Ok(notes.fold(reply(&changed, lu, !changed.modified, changed.message.clone()), Reply::note))
 }
@@ -243,14 +244,13 @@ async fn restore_identity(
     Ok((identity, notes))
 }
 
-/// Returns a note if the daemons will not serve the image, because another tool has promoted it by force.
-async fn unconfirmed_promotion(pool: &Pool, spec: &ImageSpec) -> Option<String> {
+/// Returns a note if another tool has promoted the image, perhaps by force.
+async fn unverified_promotion(pool: &Pool, spec: &ImageSpec) -> Option<String> {
     let id = pool.image_id(spec.image()).await.ok()??;
-    lusd_safeguards::awaits_confirmation(pool, &id).await.ok()?.then(|| {
+    lusd_safeguards::record_arrival(pool, &id).await.ok()?.then(|| {
         format!(
-            "image {spec} was not promoted by a completed lus map promote, so it may mix the data of two points in time; \
-             it is not served until you run: {}",
-            command!("lus map promote {} --yes-i-really-mean-it", spec)
+            "image {spec} was promoted without lus map promote; if that was forced, it may mix the data of two points in \
+             time; see: lus health detail"
         )
     })
 }

@@ -370,7 +370,7 @@ fn non_primary_mirror_image_cannot_be_added_until_it_is_promoted() {
     rbd(&format!("mirror image enable {pool}/x snapshot"));
     rbd(&format!("mirror image demote {pool}/x"));
     let output = f.lus(&format!("lu add {pool}/x"));
-    assert!(output.failure(30).ends_with(&format!("rbd mirror image promote {pool}/x")), "{output:?}");
+    assert!(output.failure(30).ends_with(&format!("lus map promote {pool}/x")), "{output:?}");
     rbd(&format!("mirror image promote {pool}/x"));
     f.lus(&format!("lu add {pool}/x")).message();
     assert_eq!(f.lus(&format!("lu info {pool}/x -f json")).json()["image"]["mirroring"], "primary");

@@ -17,8 +17,7 @@ fn locker(n: u32) -> LockHolder {
     LockHolder { client: format!("client.{n}"), cookie: "auto 1".to_owned(), addr: Some(addr(n)) }
 }
 
-const GOOD: ImageFacts =
-    ImageFacts { exclusive_lock: true, non_primary: false, unconfirmed: false, same_image: true };
+const GOOD: ImageFacts = ImageFacts { exclusive_lock: true, non_primary: false, same_image: true };
 
 fn record(state: LuState) -> LuRecord {
     LuRecord { lu_epoch: Epoch(4), version: 9, state, ..LuRecord::new(LuId(uuid::Uuid::from_u128(7))) }
@@ -128,7 +127,6 @@ fn image_is_not_served_without_the_exclusive_lock_feature_as_non_primary_mirror_
     for (image, obstacle) in [
         (ImageFacts { exclusive_lock: false, ..GOOD }, Obstacle::NoExclusiveLock),
         (ImageFacts { non_primary: true, ..GOOD }, Obstacle::NonPrimary),
-        (ImageFacts { unconfirmed: true, ..GOOD }, Obstacle::UnconfirmedPromotion),
         (ImageFacts { same_image: false, ..GOOD }, Obstacle::OtherImage),
     ] {
         let f = Facts { image: Some(image), acquired: true, confirmed: true, ..ours() };

@@ -1,15 +1,18 @@
 //! `lus map enable`: starts serving a map that was restored from another cluster.
 
 use clap::Args;
-use lus_map::change;
+use lus_map::{LusMap, change, command};
 use lusd_ceph::Errno;
 
-use super::images::resolve_images;
+use super::copies::{Candidate, MirroredDisk};
+use super::images::{Images, resolve_images};
 use super::{arrival, copies, host_steps};
 use crate::cli::error::{Failure, Result};
 use crate::cli::options::Really;
-use crate::cli::output::Reply;
+use crate::cli::output::{Reply, first_few};
+use crate::cluster::image;
 use crate::cluster::session::Session;
+use crate::lu::takeover;
 
 const ENABLE_EXAMPLES: &str = "\
 Examples:
@@ -20,11 +23,11 @@ because the restored disks have the same WWNs and UUIDs. Hosts must also drop th
 remove their multipath maps and log out, and NVMe hosts run nvme disconnect. See doc/site.md.
 
 Each disk is served from the image with the same name in this cluster, \
-unless its mirror ID shows that it is another image than in the backup.
+unless its mirror ID shows that it is another image than in the backup. That ID also finds a renamed image.
 
-The command shows the time of each mirrored disk's data. It asks for a confirmation if rbd has promoted an image by force, \
-because such an image may contain half of a transfer; use lus map promote instead. The disks start without reservations, and \
-their schedules take over the snapshots of the other site.";
+The command shows the time of each mirrored disk's data. It asks for a confirmation if rbd has evidently promoted an image by \
+force, because such an image may contain half of a transfer; use lus map promote instead. If it cannot tell, health warns. The \
+disks start without reservations, and their schedules take over the snapshots of the other site.";
 
 /// After a restore on another cluster, `lus map enable` stores each LU's new RBD image id. This is the number of LUs
 /// updated per map change.
@@ -45,11 +48,15 @@ impl EnableArgs {
             return Ok(Reply::done("the map is enabled"));
         }
         let images = resolve_images(session, &map).await?;
-        let (disks, unreadable) = copies::inspect(session, &images.found).await;
+        let candidates = Vec::from_iter(images.found.iter().map(Candidate::from));
+        let (disks, unreadable) = copies::inspect(session, &candidates).await;
         Failure::all(unreadable, "")?;
-        let unverified = disks.iter().filter(|disk| disk.image.is_unverified());
-        let unverified = Vec::from_iter(unverified.map(|disk| disk.name.to_string())).join(", ");
-        let doubt = (!unverified.is_empty()).then(|| {
+        let mut forced = Vec::new();
+        for disk in &disks {
+            forced.extend(disk.image.was_forced_by_other_tool().await?.then_some(&disk.name));
+        }
+        let doubt = (!forced.is_empty()).then(|| {
+            let unverified = Vec::from_iter(forced.iter().map(ToString::to_string)).join(", ");
             format!(
                 "these images were not promoted by a completed lus map promote, so they may mix the data of two \
                  points in time: {unverified}; that is the case if a forced promotion was interrupted and repeated, so \
@@ -70,17 +77,62 @@ impl EnableArgs {
         }
         let mut notes = arrival::prepare(session, &map, &images.found).await?;
         for disk in &disks {
-            disk.image.accept().await?;
+            disk.image.accept(forced.contains(&&disk.name)).await?;
+            notes.extend(warning(disk).filter(|_| !forced.contains(&&disk.name)));
         }
-        let enabled = session.change(change::enable::enable).await?.into_reply();
-        notes.extend(doubt.into_iter().chain(host_steps(&map)));
+        let locked = foreign_locks(session, &map, &images).await?;
+        let mut enabled = session.change(change::enable::enable).await?.into_reply();
+        if !locked.is_empty() || !images.obstacles().is_empty() {
+            enabled = Reply::done("the map is enabled, but some of its logical units cannot be served yet");
+        }
+        notes.extend(locked.into_iter().chain(images.renamed.clone()).chain(doubt).chain(host_steps(&map)));
+        if !images.unmirrored.is_empty() {
+            notes.push(format!(
+                "these images are no longer mirrored, so LUS cannot tell whether they have half of a transfer: {}",
+                first_few(images.unmirrored.iter().cloned())
+            ));
+        }
         if !images.replaced.is_empty() {
             let advice =
                 "; they are not served until you name their images: lus lu reacquire LU --image POOL/IMAGE";
             notes.push(images.describe_replaced() + advice);
         }
-        let reply =
-            if disks.is_empty() { enabled } else { copies::listing(&disks).note(enabled.joined_notes()) };
+        let reply = if disks.is_empty() {
+            enabled
+        } else {
+            copies::listing(&map, &disks, true).note(enabled.joined_notes())
+        };
         Ok(notes.into_iter().fold(reply, Reply::note))
     }
+}
+
+/// Describes the doubt about a disk that is served without a confirmation.
+fn warning(disk: &MirroredDisk) -> Option<String> {
+    let name = &disk.name;
+    let defect = disk.image.defect().map(|why| {
+        format!("{name} may have wrong data, because {why}; save the other site's image before you resync or delete it")
+    });
+    defect.or_else(|| {
+        disk.image.is_unverified().then(|| {
+            format!("{name} was promoted without lus map promote; if that was forced, check its data before you rely on it")
+        })
+    })
+}
+
+/// Names the images whose lock keeps the daemons from serving them.
+async fn foreign_locks(session: &Session, map: &LusMap, images: &Images) -> Result<Vec<String>> {
+    let mut notes = Vec::new();
+    // rbd-mirror has the locks of the copies.
+    for found in images.found.iter().filter(|found| !images.copies.contains(&found.image.to_string())) {
+        let pool = image::pool_by_id_or_name(&session.cluster, Some(found.pool_id), &found.image).await?;
+        let locks = image::locks(&pool, &found.image_id, map, None).await?;
+        if let Some(lock) = takeover::blocking_lock(session, locks).await {
+            let name = map.lu_name(&found.lu);
+            let remedy = command!("lus lu takeover {}", name);
+            notes.push(format!(
+                "{name} is not served until {lock} releases its lock; if that client has died: {remedy}"
+            ));
+        }
+    }
+    Ok(notes)
 }

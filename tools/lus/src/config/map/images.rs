@@ -10,7 +10,8 @@ use crate::cluster::image;
 use crate::cluster::session::Session;
 use crate::lu::found_in;
 
-/// The result of looking up the RBD images of a restored map's LUs by name in this cluster.
+/// The result of looking up the RBD images of a restored map's LUs in this cluster: by name, or by mirror ID if no
+/// image has the name.
 #[derive(Default)]
 pub(super) struct Images {
     pub(super) found: Vec<FoundImage>,
@@ -18,7 +19,11 @@ pub(super) struct Images {
     /// Names that another image has taken since the backup. Their LUs are not in `found`.
     pub(super) replaced: Vec<String>,
     /// Names of the found images that are non-primary RBD mirror copies.
-    copies: Vec<String>,
+    pub(super) copies: Vec<String>,
+    /// Names of the found images that were mirrored at the time of the backup, and are not now.
+    pub(super) unmirrored: Vec<String>,
+    /// Describes each found image that was renamed after the backup.
+    pub(super) renamed: Vec<String>,
     /// The errors of the images that could not be read.
     pub(super) unreadable: Vec<Failure>,
 }
@@ -70,26 +75,40 @@ pub(super) async fn resolve_selected(
     let (mut images, mut local) = (Images::default(), mirror_ids::LocalIds::default());
     let recorded = mirror_ids::load(session, map).await?;
     for (lu, spec) in named(map).filter(|(lu, _)| is_selected(lu)) {
+        let wanted = recorded.get(&lu.id.to_string());
         let found = async {
             let pool = image::pool(&session.cluster, spec).await?;
-            let open = image::open_read_only(&pool, spec).await?;
-            let found = found_in(&pool, lu, spec.clone(), open.id().to_owned());
+            let mut name = spec.clone();
+            if let Some(wanted) = wanted
+                && pool.image_id(spec.image()).await?.is_none()
+            {
+                name = local.name_of(&pool, wanted).await?.unwrap_or(name);
+            }
+            let open = image::open_read_only(&pool, &name).await?;
+            let found = found_in(&pool, lu, name, open.id().to_owned());
             let (mirror, features) = (open.mirror_state().await, open.features().await);
             open.close().await?;
-            if let Some(wanted) = recorded.get(&lu.id.to_string())
+            if let Some(wanted) = wanted
                 && local.is_other_image(&pool, &found.image_id, wanted).await?
             {
                 return Ok(None);
             }
             // An interrupted promotion can leave the feature on a primary image.
-            let is_copy = mirror? == MirrorState::NonPrimary || features?.contains(Features::NON_PRIMARY);
-            Ok::<_, Failure>(Some((found, is_copy)))
+            let mirror = mirror?;
+            let is_copy = mirror == MirrorState::NonPrimary || features?.contains(Features::NON_PRIMARY);
+            Ok::<_, Failure>(Some((found, is_copy, mirror)))
         };
         match found.await {
             Ok(None) => images.replaced.push(spec.to_string()),
-            Ok(Some((found, copy))) => {
+            Ok(Some((found, copy, mirror))) => {
+                let name = &found.image;
+                let is_mirrored = matches!(mirror, MirrorState::Primary | MirrorState::NonPrimary);
+                images.copies.extend(copy.then(|| name.to_string()));
+                images.unmirrored.extend((wanted.is_some() && !is_mirrored).then(|| name.to_string()));
+                images.renamed.extend((name != spec).then(|| {
+                    format!("the image of {spec} was renamed to {name} after the backup, and the disk takes that name")
+                }));
                 images.found.push(found);
-                images.copies.extend(copy.then(|| spec.to_string()));
             }
             Err(failure) if failure.errno == Errno::ENOENT => images.missing.push(spec.to_string()),
             Err(failure) => {

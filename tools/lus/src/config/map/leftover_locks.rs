@@ -8,6 +8,7 @@ use std::time::Duration;
 use lus_map::{ClientAddr, LusMap, command};
 use lusd_ceph::Image;
 use lusd_safeguards::CopyState;
+use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use super::copies::MirroredDisk;
@@ -25,8 +26,7 @@ const WATCH_POLL: Duration = Duration::from_secs(1);
 /// Fences the dead holders of the primaries' locks, so that the daemons break them. Returns notes on the locks, and
 /// the failures.
 ///
-/// Call this before promoting the other images. librbd would blocklist the same client for only an hour when it breaks
-/// their locks. Ceph does not extend that entry, and the daemons do not accept it as a fence.
+/// The map must be disabled.
 pub(super) async fn fence_dead_holders(
     session: &Session,
     map: &LusMap,
@@ -58,6 +58,7 @@ async fn fence_dead_holder(
         if !is_watching(disk, holder).await?
             && unfenced_lock(session, map, disk).await?.as_ref() == Some(&lock)
         {
+            remove_short_entry(session, holder).await?;
             let reason = format!("{} had ended without releasing the lock of {name}", lock.client);
             let repeat = command!("lus map promote {}", name);
             let mut notes =
@@ -78,6 +79,16 @@ async fn fence_dead_holder(
         sleep(WATCH_POLL).await;
     }
     Ok(Vec::new())
+}
+
+/// When librbd breaks the holder's lock of another image, it blocklists the holder for an hour. Ceph does not extend that entry,
+/// and the daemons do not accept it as a fence. No disk is served yet, so the moment without an entry endangers no host's write.
+async fn remove_short_entry(session: &Session, holder: &ClientAddr) -> Result<()> {
+    if takeover::blocklist_entry(&session.cluster, holder).await?.is_some_and(|entry| !entry.is_permanent()) {
+        let remove = json!({"prefix": "osd blocklist", "blocklistop": "rm", "addr": holder.as_str()});
+        session.cluster.mon_command(remove.to_string()).await?;
+    }
+    Ok(())
 }
 
 async fn unfenced_lock(session: &Session, map: &LusMap, disk: &MirroredDisk) -> Result<Option<Lock>> {

@@ -39,13 +39,18 @@ pub(crate) fn lost(error: &StoreError) -> HealthCheck {
 /// # Errors
 /// The LU records cannot be read.
 pub(crate) async fn observe(session: &Session, map: &LusMap) -> Result<Observations> {
-    let (seen, mirror::Findings { primary_twice, mirrored_clones, resyncs, unprotected }, silent_commands) =
-        tokio::join!(observe_map(session, map), mirror::inspect(session, map), silent_commands(session, map));
+    let (
+        seen,
+        mirror::Findings { primary_twice, mirrored_clones, resyncs, unprotected, behind, unverified },
+        silent_commands,
+    ) = tokio::join!(observe_map(session, map), mirror::inspect(session, map), silent_commands(session, map));
     Ok(Observations {
         primary_twice,
         mirrored_clones,
         resyncs,
         unprotected,
+        behind,
+        unverified,
         silent_commands: silent_commands.unwrap_or_default(),
         ..seen?
     })

@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
 use lus_map::backup::MirrorIds;
-use lus_map::{Backend, LusMap};
-use lusd_ceph::{Errno, Pool, WriteOp};
+use lus_map::{Backend, ImageSpec, LusMap};
+use lusd_ceph::{Errno, ImageLocation, Pool, WriteOp};
 use tokio::time::timeout;
 
 use crate::cli::error::{Failure, Result};
@@ -80,13 +80,27 @@ pub(super) async fn load(session: &Session, map: &LusMap) -> Result<MirrorIds> {
 pub(super) struct LocalIds(HashMap<(i64, String), BTreeMap<String, String>>);
 
 impl LocalIds {
+    async fn of(&mut self, pool: &Pool) -> Result<&BTreeMap<String, String>> {
+        Ok(match self.0.entry((pool.id(), pool.namespace().to_owned())) {
+            Entry::Occupied(entry) => entry.into_mut(),
+            Entry::Vacant(entry) => entry.insert(pool.mirror_ids().await?),
+        })
+    }
+
     /// Whether the image is known not to be the one with the global ID `wanted`. An image has no such ID if it was
     /// copied by other means, or if mirroring was disabled after its promotion.
     pub(super) async fn is_other_image(&mut self, pool: &Pool, image_id: &str, wanted: &str) -> Result<bool> {
-        let ids = match self.0.entry((pool.id(), pool.namespace().to_owned())) {
-            Entry::Occupied(entry) => entry.into_mut(),
-            Entry::Vacant(entry) => entry.insert(pool.mirror_ids().await?),
-        };
+        let ids = self.of(pool).await?;
         Ok(ids.get(image_id).map_or_else(|| ids.values().any(|id| id == wanted), |id| id != wanted))
+    }
+
+    /// The present name of the image with the global ID `wanted`.
+    pub(super) async fn name_of(&mut self, pool: &Pool, wanted: &str) -> Result<Option<ImageSpec>> {
+        let ids = self.of(pool).await?.iter().filter(|(_, id)| *id == wanted);
+        let ids = Vec::from_iter(ids.map(|(image_id, _)| image_id.clone()));
+        Ok(match pool.find_images(&ids).await?.pop() {
+            Some(ImageLocation::Named(name)) => ImageSpec::new(pool.name(), pool.namespace(), &name).ok(),
+            _ => None,
+        })
     }
 }

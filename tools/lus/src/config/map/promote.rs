@@ -1,18 +1,17 @@
-//! `lus map promote`: makes the mirrored images of the disks primary at this site.
+//! `lus map promote`: makes the mirrored images of the disks' pools primary at this site.
 
 use std::time::Duration;
 
 use clap::Args;
-use lus_map::change::lu::FoundImage;
 use lus_map::{Backend, Lu, LuName, LusMap, Refusal, command};
 use lusd_ceph::Errno;
 use lusd_safeguards::{CopyState, DataState, MirroredImage};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use super::copies::{self, MirroredDisk};
+use super::copies::{self, Candidate, MirroredDisk};
 use super::images::resolve_selected;
-use super::leftover_locks;
+use super::{leftover_locks, other_images};
 use crate::cli::error::{Failure, Result};
 use crate::cli::options::Really;
 use crate::cli::output::{Reply, count, first_few, print_stderr};
@@ -31,17 +30,20 @@ Run this after lus map restore, and before lus map enable. For --force, first ki
 transfer is then rolled back, so each disk is as it was at the time shown, as after a power failure. You can interrupt and \
 repeat the command, unlike rbd mirror pool promote --force.
 
+Without names, the command also promotes the other mirrored images of the disks' pools, such as a disk that is newer than the \
+backup. Those do not affect the exit code, and are only listed once the map is enabled. For each disk group, the command shows \
+the newest snapshot that all members have, and the rollback to it.
+
 The column DATA says what the disk contains after the promotion:
     complete             every write, because the other site has demoted its image
     consistent           the data of one moment
     likely-consistent    the same, unless rbd-mirror was restarted during the last transfer
-    mixed                the data of two moments, because no earlier state exists
+    mixed                the data of two moments, because no earlier state exists, or a copy that health has called wrong
     outdated             this site's own old data, because no transfer was completed after its demotion
     none                 nothing usable, because the first copy or a resync has not ended
     unknown              any of these, because another tool has promoted the image, or the copy of a journal is empty
 
-A copy that is neither complete nor consistent is promoted only with --yes-i-really-mean-it. That flag also lets \
-the daemons serve a primary whose data is unknown. See doc/site.md.";
+A copy that is neither complete nor consistent is promoted only with --yes-i-really-mean-it. See doc/site.md.";
 
 /// How long the command waits for rbd-mirror to close an image. The OSDs drop the watch of a killed client after 30 s.
 const MIRROR_TIMEOUT: Duration = Duration::from_secs(45);
@@ -53,7 +55,7 @@ const CONCURRENCY: usize = 8;
 #[derive(Debug, Args)]
 #[command(after_long_help = EXAMPLES)]
 pub(crate) struct PromoteArgs {
-    /// Only these disks (default: all)
+    /// Only these disks or images (default: all mirrored images of the disks' pools)
     #[arg(value_name = "LU")]
     lus: Vec<LuName>,
     /// Promote copies whose primary was not demoted, because its site is lost
@@ -71,25 +73,47 @@ impl PromoteArgs {
         let map = session.map().await?;
         let mut failures = Vec::new();
         let (images, mut notes) = self.images(session, &map, &mut failures).await?;
+        let may_lack_restore = self.lus.is_empty() && notes.is_empty();
+        let mut others = Vec::new();
+        if self.lus.is_empty() {
+            let (found, left_out) = other_images::search(session, &map, &images).await?;
+            others = found;
+            notes.extend(left_out);
+        }
         let (mut disks, mut unreadable) = copies::inspect(session, &images).await;
         if !self.dry_run {
+            // With an enabled map, this site is in use, and the other images may belong to a site that is too.
+            let is_recovery = !map.meta().is_enabled();
+            let unnamed = copies::inspect(session, if is_recovery { &others } else { &[] }).await.0;
             if self.force {
-                await_mirror_end(&disks).await?;
+                await_mirror_end(disks.iter().chain(&unnamed)).await?;
             }
             failures.append(&mut unreadable);
             // With an enabled map, the holder may be any user of a disk, and health names it.
-            if !map.meta().is_enabled() {
+            if is_recovery {
                 let (fenced, failed) = leftover_locks::fence_dead_holders(session, &map, &disks).await;
                 notes.extend(fenced);
                 failures.extend(failed);
             }
-            failures.extend(self.promote_all(disks).await);
+            failures.extend(self.promote_all(disks, is_recovery).await);
+            notes.extend(
+                self.promote_all(unnamed, is_recovery).await.into_iter().map(|failure| failure.message),
+            );
             (disks, unreadable) = copies::inspect(session, &images).await;
         }
         let unmirrored = images.len() - disks.len() - unreadable.len();
+        let (unnamed, unlisted) = copies::inspect(session, &others).await;
+        notes.extend(unlisted.into_iter().map(|failure| failure.message));
+        if !unnamed.is_empty() {
+            notes.push(format!(
+                "the map has no disk for these images: {}; if one is a disk that is newer than the backup, promote it by \
+                 its name unless it is primary, and after lus map enable run lus lu add",
+                first_few(unnamed.iter().map(|disk| disk.name.to_string()))
+            ));
+        }
+        disks.extend(unnamed);
         failures.extend(unreadable);
         if disks.is_empty() && failures.is_empty() {
-            let may_lack_restore = self.lus.is_empty() && notes.is_empty();
             let advice =
                 "; if this is the second site, first restore the other site's backup: lus map restore FILE";
             let advice = if may_lack_restore { advice } else { "" };
@@ -98,7 +122,8 @@ impl PromoteArgs {
         }
         failures.sort_by(|one, other| one.message.cmp(&other.message));
         failures.dedup_by(|one, other| one.message == other.message);
-        let mut reply = notes.into_iter().fold(copies::listing(&disks), Reply::note);
+        let mut reply =
+            notes.into_iter().fold(copies::listing(&map, &disks, self.lus.is_empty()), Reply::note);
         if unmirrored > 0 {
             reply = reply.note(format!("not mirrored: {}", count(unmirrored, "disk")));
         }
@@ -111,20 +136,32 @@ impl PromoteArgs {
         })
     }
 
-    /// Returns the images of the selected disks, and notes on the disks that have none here.
+    /// Returns the selected images, which by default are those of the disks. Also returns notes on the disks that have none here.
     async fn images(
         &self,
         session: &Session,
         map: &LusMap,
         failures: &mut Vec<Failure>,
-    ) -> Result<(Vec<FoundImage>, Vec<String>)> {
-        let mut selected = Vec::new();
+    ) -> Result<(Vec<Candidate>, Vec<String>)> {
+        let (mut selected, mut named) = (Vec::new(), Vec::new());
         for name in &self.lus {
             let lu = map.lu_by_current_name(name);
-            selected
-                .push(lu.ok_or_else(|| Failure::not_found(Refusal::NoSuchLu(name.clone()).to_string()))?.id);
+            let image = match name {
+                LuName::Rbd(spec) if lu.is_none() || !map.meta().is_enabled() => {
+                    other_images::named(session, spec).await.or_else(|failure| match failure.errno {
+                        Errno::ENOENT => Ok(None),
+                        _ => Err(failure),
+                    })?
+                }
+                _ => None,
+            };
+            if lu.is_none() && image.is_none() {
+                return Err(Failure::not_found(Refusal::NoSuchLu(name.clone()).to_string()));
+            }
+            selected.extend(lu.map(|lu| lu.id));
+            named.extend(image);
         }
-        let is_selected = |lu: &Lu| selected.is_empty() || selected.contains(&lu.id);
+        let is_selected = |lu: &Lu| self.lus.is_empty() || selected.contains(&lu.id);
         let (mut found, mut notes) = (Vec::new(), Vec::new());
         if map.meta().is_enabled() {
             for lu in map.lus().filter(|lu| lu.trashed.is_none() && is_selected(lu)) {
@@ -138,20 +175,27 @@ impl PromoteArgs {
             let images = resolve_selected(session, map, is_selected).await?;
             notes.extend(images.missing.iter().map(|name| format!("there is no image {name} here")));
             notes.extend((!images.replaced.is_empty()).then(|| images.describe_replaced()));
+            notes.extend(images.renamed);
             failures.extend(images.unreadable);
             found = images.found;
         }
-        Ok((found, notes))
+        let mut images = Vec::from_iter(found.iter().map(Candidate::from));
+        for image in named {
+            if !images.iter().any(|it| (it.pool_id, &it.image_id) == (image.pool_id, &image.image_id)) {
+                images.push(image);
+            }
+        }
+        Ok((images, notes))
     }
 
     /// Returns the failures. One disk does not keep the others from being promoted.
-    async fn promote_all(&self, disks: Vec<MirroredDisk>) -> Vec<Failure> {
+    async fn promote_all(&self, disks: Vec<MirroredDisk>, is_recovery: bool) -> Vec<Failure> {
         let mut progress = Progress::new("promoting disks", disks.len());
         let (mut running, mut failures) = (JoinSet::new(), Vec::new());
         let mut waiting = disks.into_iter();
         loop {
             for disk in waiting.by_ref().take(CONCURRENCY - running.len()) {
-                running.spawn(promote(disk, self.force, self.really.yes));
+                running.spawn(promote(disk, self.force, self.really.yes, is_recovery));
             }
             let Some(ended) = running.join_next().await else { break };
             failures.extend(ended.expect("a promotion does not panic").err());
@@ -162,10 +206,10 @@ impl PromoteArgs {
 }
 
 /// Waits until no rbd-mirror has one of the copies open that need a forced promotion.
-async fn await_mirror_end(disks: &[MirroredDisk]) -> Result<()> {
+async fn await_mirror_end(disks: impl Iterator<Item = &MirroredDisk>) -> Result<()> {
     let needs_force =
         |disk: &&MirroredDisk| matches!(disk.image.state(), CopyState::Copy { may_need_force: true, .. });
-    let mut watched = Vec::from_iter(disks.iter().filter(needs_force));
+    let mut watched = Vec::from_iter(disks.filter(needs_force));
     let (deadline, mut has_waited) = (Instant::now() + MIRROR_TIMEOUT, false);
     while let Some(disk) = watched.last() {
         if !disk.pool.is_watched_by_mirror(&disk.image_id).await? {
@@ -175,7 +219,11 @@ async fn await_mirror_end(disks: &[MirroredDisk]) -> Result<()> {
         if Instant::now() >= deadline {
             let why = format!(
                 "rbd-mirror still has these images open: {}; nothing was changed; kill each rbd-mirror of this site, and keep \
-                 it stopped: systemctl stop --no-block 'ceph-rbd-mirror@*'; systemctl kill --signal=KILL 'ceph-rbd-mirror@*'",
+                 it stopped\n\
+                 with packages: systemctl stop --no-block 'ceph-rbd-mirror@*'; systemctl kill --signal=KILL 'ceph-rbd-mirror@*'\n\
+                 with cephadm: ceph orch stop rbd-mirror\n\
+                 with Rook: kubectl -n rook-ceph scale --replicas=0 deploy/rook-ceph-operator; \
+                 kubectl -n rook-ceph scale --replicas=0 deploy -l app=rook-ceph-rbd-mirror",
                 first_few(watched.iter().map(|disk| disk.name.to_string()))
             );
             return Err(Failure::new(Errno::EBUSY, why));
@@ -190,7 +238,7 @@ async fn await_mirror_end(disks: &[MirroredDisk]) -> Result<()> {
     Ok(())
 }
 
-async fn promote(disk: MirroredDisk, force: bool, is_confirmed: bool) -> Result<()> {
+async fn promote(disk: MirroredDisk, force: bool, is_confirmed: bool, is_recovery: bool) -> Result<()> {
     let name = &disk.name;
     let refuse = |errno, why: &str| Err(Failure::new(errno, format!("{name}: {why}")));
     let failed =
@@ -200,13 +248,14 @@ async fn promote(disk: MirroredDisk, force: bool, is_confirmed: bool) -> Result<
     let Some(image) = MirroredImage::read(&disk.pool, &disk.image_id).await.map_err(failed)? else {
         return Ok(());
     };
+    let again = command!("lus map promote {}", name) + if force { " --force" } else { "" };
     match image.state() {
         CopyState::Incomplete => return refuse(Errno::ENODATA, "its first copy or a resync has not ended"),
         // Only librbd can tell whether a journal has its demotion.
         CopyState::Copy { may_need_force: true, .. } if !force && !image.has_journal() => {
             return refuse(Errno::EBUSY, not_demoted);
         }
-        CopyState::Copy { data, .. } if !data.is_certain() && !is_confirmed => {
+        CopyState::Copy { data, .. } if !is_confirmed && (!data.is_certain() || image.defect().is_some()) => {
             let doubt = match data {
                 DataState::Likely(_) => {
                     "the disk is consistent only if rbd-mirror was not restarted during its last transfer"
@@ -217,12 +266,23 @@ async fn promote(disk: MirroredDisk, force: bool, is_confirmed: bool) -> Result<
                 DataState::Outdated => {
                     "it may have none of the writes that the other site has taken since this one was demoted"
                 }
-                _ => "the copy is empty, so its full copy may not have begun",
+                DataState::Unknown => "the copy is empty, so its full copy may not have begun",
+                DataState::Complete | DataState::Consistent(_) => "",
             };
-            let again = command!("lus map promote {}", name) + if force { " --force" } else { "" };
+            let defect = image.defect().map(|why| {
+                format!(
+                    "the copy may have wrong data, because {why}; only the other site has the right data, so promote \
+                     the image there again if you can (see doc/site.md)"
+                )
+            });
+            let doubts = [doubt, defect.as_deref().unwrap_or_default()];
+            let doubt = Vec::from_iter(doubts.into_iter().filter(|doubt| !doubt.is_empty())).join("; ");
             return refuse(Errno::EPERM, &format!("{doubt}; to accept that: {again} --yes-i-really-mean-it"));
         }
-        CopyState::Primary { .. } if is_confirmed => image.accept().await.map_err(failed)?,
+        // During a recovery, `lus map enable` asks about a primary.
+        CopyState::Primary { .. } if is_confirmed && !is_recovery => {
+            image.accept(true).await.map_err(failed)?
+        }
         CopyState::Copy { .. } | CopyState::Primary { .. } => {}
     }
     match image.promote(force).await {
