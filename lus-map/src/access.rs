@@ -12,6 +12,7 @@
 
 mod entry;
 mod reinstate;
+mod remedy;
 mod remembered;
 mod revocation;
 mod routes;

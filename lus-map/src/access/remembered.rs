@@ -9,6 +9,7 @@
 //! An interruption can therefore only leave a removal for an entry that exists, as can a restore. It is ignored,
 //! and the entry's next removal replaces it.
 
+mod renames;
 mod wire;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -51,9 +52,15 @@ pub struct Removal {
     version: u64,
     /// Whether a host of this mapping has had the disk in another target since. The mapping then identifies no successor.
     pub(super) is_superseded: bool,
+    /// When an API client removed this target, unless its successor is known. The client may have been renaming it.
+    possible_rename: Option<Timestamp>,
 }
 
 impl Removal {
+    fn new(rules: Rules, when: Timestamp, version: u64) -> Self {
+        Self { rules, when, version, is_superseded: false, possible_rename: None }
+    }
+
     /// Orders the removals. A restore adds all entries of its backup in one version, so their times decide.
     fn order(&self) -> (u64, Timestamp) {
         (self.version, self.when)
@@ -136,8 +143,7 @@ impl Remembered {
             let is_link = !matches!(entry, Entry::Target(_))
                 && entry.target().is_some_and(|target| restricted.contains(target));
             if is_link || !rules.is_empty() {
-                self.entries
-                    .insert(entry, Removal { rules, when: now, version: self.version, is_superseded: false });
+                self.entries.insert(entry, Removal::new(rules, now, self.version));
             } else {
                 self.entries.remove(&entry);
             }
@@ -166,10 +172,16 @@ impl Remembered {
 
     /// Forgets the entries that have returned with the committed change from `before` to `after`, and gives each new
     /// successor the other entries of its predecessor. That change has seen the version `seen`; later entries belong to
-    /// later removals.
-    pub fn drop_returns(&mut self, before: &Access<'_>, after: &Access<'_>, seen: u64) {
+    /// later removals. Returns each predecessor that has passed restrictions on in this way, with its successor.
+    pub fn drop_returns(
+        &mut self,
+        before: &Access<'_>,
+        after: &Access<'_>,
+        seen: u64,
+    ) -> BTreeSet<(Iqn, Iqn)> {
+        let mut inherited = BTreeSet::new();
         if self.entries.is_empty() {
-            return;
+            return inherited;
         }
         let mut known = self.clone();
         known.entries.retain(|_, removal| removal.version < seen);
@@ -180,8 +192,10 @@ impl Remembered {
                 let copy = entry.in_target(new);
                 if !exists(after, &copy, lu_of(entry)) {
                     self.entries.entry(copy).or_insert_with(|| removal.clone());
+                    inherited.extend((!removal.rules.is_empty()).then(|| ((*old).clone(), (*new).clone())));
                 }
             }
+            self.settle_rename(old, seen);
         }
         // Two targets that lose a disk in the same change do not supersede each other.
         for overlap in routes
@@ -212,6 +226,7 @@ impl Remembered {
             removal.version >= seen || !(is_back || is_lifted)
         });
         self.trim(after);
+        inherited
     }
 
     /// Enforces the bounds. Entries without rules go first, except the reserved ones, and among equals the oldest.

@@ -119,7 +119,11 @@ pub fn ended(before: &Access<'_>, after: &Access<'_>, remembered: &Remembered) -
         };
         found.extend(changed.into_iter().flat_map(|new| comparison.of_mapping(audience, is_new, new)));
     }
+    found.extend(
+        remembered.possible_renames(after).into_iter().flat_map(|it| comparison.of_possible_rename(it)),
+    );
     found.extend(comparison.routes.overlaps.iter().flat_map(|overlap| comparison.of_other_target(overlap)));
+    found.extend(comparison.routes.overlaps.iter().flat_map(|overlap| comparison.of_closed_route(overlap)));
     let mut seen = BTreeSet::new();
     found.retain(|it| seen.insert((it.entry.clone(), it.successor.clone(), it.restriction.to_string())));
     found
@@ -285,6 +289,50 @@ impl<'a> Comparison<'a> {
             Ended { is_foreign: !returns, is_waived, ..end }
         };
         ends.map(judge).collect()
+    }
+
+    /// Lists the restrictions under which a host had a disk that it loses in one target, and keeps in another.
+    fn of_closed_route(&self, overlap: &Overlap<'a>) -> Vec<Ended> {
+        let &Overlap { from: kept, to: closed, host, lu, is_gain, .. } = overlap;
+        if is_gain || !self.before.reaches((kept, host), lu) || !self.after.reaches((kept, host), lu) {
+            return Vec::new();
+        }
+        let logins = BTreeSet::from([None, host]).into_iter();
+        let logins =
+            logins.flat_map(|old| self.compare(&login_entry((closed, old)), &login_entry((kept, host))));
+        let mappings = self.before.mapping((closed, host), lu).zip(self.after.mapping((kept, host), lu));
+        let mappings =
+            mappings.into_iter().flat_map(|(old, new)| self.compare_mappings(Route::Present(old), new));
+        let own = self.after.login_rules(kept, host).unwrap_or_default();
+        let is_lacking = |end: &Ended| end.widens() && !own.iter().any(|own| replaces(own, &end.restriction));
+        logins
+            .chain(mappings)
+            .filter(is_lacking)
+            .map(|end| Ended { is_foreign: true, is_waived: true, ..end })
+            .collect()
+    }
+
+    /// Lists the restrictions of the removed target `old` that the first disks of `new`, or of one of its hosts, would lack.
+    fn of_possible_rename(&self, (old, new): (&'a Iqn, &'a Iqn)) -> Vec<Ended> {
+        if self.routes.successions.iter().any(|(from, to)| *from == old || *to == new) {
+            return Vec::new();
+        }
+        let has_disk = |access: &Access<'_>, host| {
+            access.admits((new, host)) && access.view((new, host)).next().is_some()
+        };
+        let hosts = self.remembered.iter().filter_map(|(entry, _)| match entry {
+            Entry::Host(target, host) if target == old => Some(Some(host)),
+            _ => None,
+        });
+        let hosts = hosts.filter(|host| has_disk(self.after, *host) && !has_disk(self.before, *host));
+        let target = (self.before.is_unused(new) && !self.after.is_unused(new)).then_some(None);
+        let ends = target.into_iter().chain(hosts);
+        let ends = ends.flat_map(|host| self.compare(&login_entry((old, host)), &login_entry((new, host))));
+        let is_lacking = |end: &Ended| {
+            end.restriction.is_lost_in_rename()
+                && !self.after.rules(&end.successor).is_some_and(|own| replaces(&own, &end.restriction))
+        };
+        ends.filter(is_lacking).map(|end| Ended { is_foreign: true, ..end }).collect()
     }
 }
 

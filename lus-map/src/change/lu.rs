@@ -8,7 +8,7 @@ pub use image::{
     FoundImage, abandon_migration, check_not_migrating, expire_migration_hold, finish_migration, migrate,
     reacquire, record_names, release, resume_during_migration, revert_to_source,
 };
-pub use names::end_former_name;
+pub use names::{end_former_name, forget_names};
 pub use place::{move_to, pin, unpin};
 
 mod settings;

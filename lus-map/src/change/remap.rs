@@ -59,6 +59,16 @@ impl Remap<'_> {
             && map.hosts(self.target).all(|host| self.overlaps(map, Audience::Host(&host.initiator)))
     }
 
+    /// Whether the audience can already read the LU, and write to it unless the mapping is read-only. A replacement then
+    /// only ends access.
+    pub fn grants_nothing(&self, map: &LusMap) -> bool {
+        self.replaced(map).into_iter().any(|(old, _, read_only)| {
+            let covers =
+                old == self.audience || old == Audience::All || matches!(self.audience, Audience::Host(_));
+            covers && (self.read_only || !read_only)
+        })
+    }
+
     /// Removes the LU's mappings that apply to any of the audience's hosts, and calls `add` with the new mapping's LUN.
     ///
     /// # Errors

@@ -241,6 +241,18 @@ def rename(world: World, choices: Choices) -> None:
         disk.name, disk.destination = name, disk.destination and name
 
 
+@action("disks", 0.5)
+def rename_and_forget(world: World, choices: Choices) -> None:
+    disk = world.disk(choices, lambda disk: disk.state is State.SERVED and world.is_idle(disk))
+    old, name = disk.name, world.new_name(choices, disk.name.rpartition("/")[0])
+    at_once = choices.chance("--forget", 0.5)
+    world.must("lus lu rename", old, name, *["--forget"] * at_once)
+    disk.name = name
+    if not at_once:
+        world.must("lus lu forget-names", name)
+    qa.require(not world.site.cluster.lus_json("lu", "info", name)["former_names"], f"{name} still answers to {old}")
+
+
 @action("disks", 1, overlaps=True)
 def set_access(world: World, choices: Choices) -> None:
     disk = world.disk(choices, lambda disk: is_unit(disk) and not any(it.disk is disk and it.is_destructive for it in world.unfinished))

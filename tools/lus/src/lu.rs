@@ -47,7 +47,7 @@ mod zeroes;
 
 pub(crate) use former::{default_wwn_of, wwn_of};
 pub(crate) use identity::Identity;
-pub(crate) use names::{current_name, update_names};
+pub(crate) use names::{make_current, update_names};
 pub(crate) use release::found_in;
 pub(crate) use renames::{Intent, Renames, follow_renames};
 pub(crate) use rm::remove_unmapped;
@@ -163,10 +163,15 @@ const MIGRATE_EXAMPLES: &str = "Examples:\
  until the copy is complete.";
 
 const RENAME_EXAMPLES: &str = "Examples:\
- \n    lus lu rename rbd/web1 rbd/shop1\
- \n\nHosts are not affected, because they identify the disk by its WWN and serial number. Commands other than \
- `lus lu rm` and `lus lu trash` still accept the old name. It ends for good when another disk gets it, or when a command finds another image \
-under it.";
+ \n    lus lu rename rbd/web1 rbd/shop1 --forget\
+ \n    lus lu rename rbd/web1 rbd/shop1              the old name keeps working\
+ \n\nHosts are not affected, because they identify the disk by its WWN and serial number. Without --forget, commands \
+ other than `lus lu rm` and `lus lu trash` still accept the old name, so a script that uses it acts on the renamed disk.";
+
+const FORGET_NAMES_EXAMPLES: &str = "Examples:\
+ \n    lus lu forget-names rbd/shop1\
+ \n\nA disk that was renamed or migrated still answers to its former names, which `lus lu info` shows. Run this \
+ command when your scripts and specs have the current name, and before you use a former name for something else.";
 
 const TRASH_EXAMPLES: &str = "Examples:\
  \n    lus lu trash rbd/web1\
@@ -473,6 +478,16 @@ pub(crate) enum LuCommand {
         /// New name, in the same pool and namespace
         #[arg(value_name = "POOL/IMAGE")]
         new: LuName,
+        /// Stop answering to the old name, and to all earlier ones
+        #[arg(long)]
+        forget: bool,
+    },
+    /// Stop answering to a logical unit's former names
+    #[command(after_long_help = FORGET_NAMES_EXAMPLES)]
+    ForgetNames {
+        /// Logical unit that was renamed or migrated
+        #[arg(value_name = "LU")]
+        lu: LuName,
     },
     /// Move a logical unit and its image to the trash
     #[command(after_long_help = TRASH_EXAMPLES)]
@@ -556,7 +571,8 @@ impl LuCommand {
                 if_exists.check(cloned.await?)
             }
             Self::Flatten { lu } => flatten::flatten(session, lu).await,
-            Self::Rename { lu, new } => rename::rename(session, lu, new).await,
+            Self::Rename { lu, new, forget } => rename::rename(session, lu, new, *forget).await,
+            Self::ForgetNames { lu } => rename::forget_names(session, lu).await,
             Self::Trash { lu, really } => trash::trash(session, lu, really.yes).await,
             Self::Restore { lu } => trash::restore(session, lu).await,
             Self::Rm { lu, keep_image, really } => rm::remove(session, lu, *keep_image, really.yes).await,

@@ -63,6 +63,7 @@ fn encode(entry: &Entry, removal: &Removal) -> pb::Removal {
         limits: encode_limits(*limits),
         read_only: *read_only,
         superseded: removal.is_superseded,
+        rename_us: removal.possible_rename.map_or(0, |when| when.0),
     }
 }
 
@@ -94,6 +95,7 @@ fn decode(stored: pb::Removal) -> Result<(Entry, Removal), String> {
             when: Timestamp(stored.when_us),
             version: stored.version,
             is_superseded: stored.superseded,
+            possible_rename: (stored.rename_us != 0).then_some(Timestamp(stored.rename_us)),
         },
     ))
 }

@@ -1,7 +1,9 @@
-//! The end of former names. A renamed LU answers to its former name only until something else has that name.
+//! The end of former names. A renamed LU answers to its former name until something else has that name, or an
+//! administrator ends it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::check_not_migrating;
 use crate::change::{Change, Draft, Refusal};
 use crate::increment::Origin;
 use crate::map::LusMap;
@@ -23,6 +25,25 @@ pub fn end_former_name(map: &LusMap, origin: &Origin, name: &LuName) -> Result<C
     }
     let why = format!("former name {name} ended: another image has it");
     draft.finish(why.clone(), why)
+}
+
+/// Ends all former names of an LU.
+///
+/// # Errors
+/// [`Refusal::NoSuchLu`]; [`Refusal::Migrating`], because a migration is resumed under the name that it began with.
+pub fn forget_names(map: &LusMap, origin: &Origin, name: &LuName) -> Result<Change, Refusal> {
+    let lu = map.lu_named(name).ok_or_else(|| Refusal::NoSuchLu(name.clone()))?;
+    if lu.former_names.is_empty() {
+        return Ok(Change::Already { message: format!("logical unit '{name}' has no former names") });
+    }
+    check_not_migrating(lu)?;
+    let names = Vec::from_iter(lu.former_names.iter().map(ToString::to_string)).join(", ");
+    let mut draft = Draft::new(map, origin);
+    draft.put(&lu.edited(|lu| lu.former_names.clear()));
+    draft.finish(
+        format!("lu forget-names {name}"),
+        format!("logical unit '{name}' no longer answers to {names}"),
+    )
 }
 
 impl Draft<'_> {

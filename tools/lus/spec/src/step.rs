@@ -11,6 +11,7 @@ use lus_map::change::location::{self, LocationScope};
 use lus_map::change::lu::{self, AddLu};
 use lus_map::change::lun::{self, MapLun, UnmapLun};
 use lus_map::change::portals::{self, RestrictionScope};
+use lus_map::change::remap::{self, Remap};
 use lus_map::change::staged::Scope;
 use lus_map::change::{allow, disk_group, host, nvme, schedule, target};
 use lus_map::{
@@ -139,6 +140,17 @@ pub enum Op {
 impl Op {
     pub(crate) fn at(self, line: Line, difference: impl Into<Option<Difference>>) -> Step {
         Step { line, op: self, difference: difference.into() }
+    }
+
+    /// Whether this maps a disk for hosts that have at least that access to it in `map`.
+    pub fn grants_nothing(&self, map: &LusMap) -> bool {
+        let Self::Map { target, to, lu, read_only, .. } = self else { return false };
+        let audience = match to {
+            Audience::All => remap::Audience::All,
+            Audience::Host(host) => remap::Audience::Host(host),
+            Audience::Group(group) => remap::Audience::Group(group),
+        };
+        Remap { target, lu, audience, lun: None, read_only: *read_only }.grants_nothing(map)
     }
 
     /// The LUs and LUNs that the request reads or changes.

@@ -236,6 +236,9 @@ fn spec_with_a_disks_former_name_still_refers_to_the_renamed_disk() {
     let map = commit(&map, change::lu::record_names(&map, &origin(), &[found]).unwrap());
     assert_eq!(differences(&map, &spec, true), [""; 0]);
     assert_eq!(differences(&map, "disks: [a/old, a/new]", false).len(), 1);
+    let other = spec.replace(STORE, "iqn.other");
+    assert!(apply(&map, &other, false).unwrap_err().to_string().contains("lus lu forget-names a/new"));
+    assert!(apply(&map, &other.replacen("a/old", &format!("{{name: a/old, id: {lu}}}"), 1), false).is_ok());
 }
 
 #[test]

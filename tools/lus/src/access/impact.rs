@@ -97,6 +97,7 @@ impl<'a> Scope<'a> {
                 | LuCommand::Clone { .. }
                 | LuCommand::Flatten { .. }
                 | LuCommand::Rename { .. }
+                | LuCommand::ForgetNames { .. }
                 | LuCommand::Restore { .. },
             )
             | Command::Target(

@@ -103,6 +103,12 @@ pub(crate) struct Mapping {
 }
 
 impl Mapping {
+    /// Whether all hosts of this mapping can already read its disk, and write to it unless `read_only`.
+    pub(crate) fn is_granted(&self, map: &LusMap, read_only: bool) -> bool {
+        Remap { target: &self.target, lu: &self.lu, audience: self.audience(), lun: None, read_only }
+            .grants_nothing(map)
+    }
+
     fn audience(&self) -> Audience<'_> {
         let group = self.group.as_ref().map(Audience::Group);
         self.host.as_ref().map(Audience::Host).or(group).unwrap_or(Audience::All)

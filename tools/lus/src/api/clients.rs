@@ -7,14 +7,15 @@ use tokio::task::block_in_place;
 use super::info::{self, iqn};
 use super::request::{Fields, Method};
 use super::response::ApiResponse;
-use super::{cinder, mappings, side_effects};
+use super::{cinder, disks, mappings, side_effects};
 use crate::access::host::HostCommand;
 use crate::access::host::group::{remove, remove_in_batches};
 use crate::access::lun::quarantine_logins;
 use crate::cli::error::{Failure, Result};
 use crate::cli::options::Really;
+use crate::cli::output::{Reply, first_few};
 use crate::cluster::session::Session;
-use crate::lu::Intent;
+use crate::lu::{Intent, make_current};
 
 /// Handles `api/client/{target}/{host}`: adds or removes a host. Removal also unmaps the host's LUs, so the host must
 /// be logged out.
@@ -27,7 +28,9 @@ pub(super) async fn client(
 ) -> Result<ApiResponse> {
     let (target, initiator) = (iqn(target)?, parse_host(host)?);
     if method == Method::Put {
-        return Ok(HostCommand::Add { target, hosts: vec![initiator] }.run(session).await?.into());
+        let added = HostCommand::Add { target: target.clone(), hosts: vec![initiator] }.run(session).await?;
+        let note = session.map().await.ok().and_then(|map| shared_disks_note(&map, &target));
+        return Ok(ApiResponse::from(added).with_warning(note));
     }
     if info::is_logged_in(session, &target, &initiator).await? {
         return Err(Failure::invalid(format!(
@@ -39,6 +42,18 @@ pub(super) async fn client(
     Ok(HostCommand::Rm { target, initiator, really: Really { yes: true } }.run(session).await?.into())
 }
 
+/// Names the disks that every listed host of `target` gets. In ceph-iscsi a new host has none, so its clients expect none.
+fn shared_disks_note(map: &LusMap, target: &Iqn) -> Option<String> {
+    map.target(target).filter(|target| !target.open)?;
+    let shared =
+        Vec::from_iter(map.luns(target).filter(|it| it.host.is_none()).map(|it| map.lu_name(&it.lu)));
+    let remedy = lus_map::command!("lus lun map {} {} --group GROUP --replace", target, shared.first()?);
+    Some(format!(
+        "the host gets the disks that are mapped for all hosts of this target: {}; to give one only to a host group: {remedy}",
+        first_few(shared.iter().map(ToString::to_string))
+    ))
+}
+
 /// Handles `api/clientlun/{target}/{host}`: maps or unmaps an LU for one host.
 pub(super) async fn lun(
     session: &Session,
@@ -48,20 +63,19 @@ pub(super) async fn lun(
     fields: &Fields,
 ) -> Result<ApiResponse> {
     let (target, host) = (iqn(target)?, parse_host(host)?);
-    let intent = if method == Method::Delete { Intent::WithoutPool } else { Intent::Grant };
-    let disk = crate::lu::current_name(session, &fields.required("disk")?, intent).await?;
+    let (disk, note) = disks::named_by(session, method, fields).await?;
     if method == Method::Delete {
         let changed = session
             .change(|map, origin| mappings::unmap_from_host(map, origin, &target, &host, &disk))
             .await?;
-        return Ok(changed.into_reply().into());
+        return Ok(ApiResponse::from(changed.into_reply()).with_warning(note));
     }
     let logins = quarantine_logins(session, &target).await?;
     let reuses = fields.flag(cinder::REUSE_LUNS)? == Some(true);
     let map_to_host = if reuses { cinder::map_to_host } else { mappings::map_to_host };
     let changed =
         session.change(|map, origin| map_to_host(map, origin, &target, &host, &disk, &logins)).await?;
-    Ok(changed.into_reply().into())
+    Ok(ApiResponse::from(changed.into_reply()).with_warning(note))
 }
 
 /// Handles `api/hostgroup/{target}/{group}`. A host that is removed from a group keeps its LUNs until they are unmapped
@@ -80,36 +94,35 @@ pub(super) async fn group(
     let target = iqn(target)?;
     let group = (&target, &name);
     if method == Method::Delete {
+        side_effects::check_group_removal(session, group, fields).await?;
         return Ok(remove(session, group, LunsOnLeave::Keep, true).await?.into_reply().into());
     }
     let (hosts, mut disks): (Vec<Iqn>, Vec<LuName>) = (fields.list("members")?, fields.list("disks")?);
-    let intent =
-        if fields.non_empty("action") == Some("remove") { Intent::WithoutPool } else { Intent::Grant };
-    for disk in &mut disks {
-        *disk = crate::lu::current_name(session, disk, intent).await?;
-    }
+    let intent = if fields.non_empty("action") == Some("remove") { Intent::Revoke } else { Intent::Grant };
+    let notes = make_current(session, Vec::from_iter(&mut disks), intent).await?;
     if hosts.iter().any(mappings::is_placeholder) {
         return Err(placeholder_error());
     }
     // Computing a change to a large host group can take seconds of CPU time. `block_in_place` lets other requests run
     // meanwhile.
-    match fields.non_empty("action").unwrap_or("add") {
+    let changed = match fields.non_empty("action").unwrap_or("add") {
         "add" => {
             let logins = quarantine_logins(session, &target).await?;
             let join = |map: &LusMap, origin: &Origin| {
                 block_in_place(|| mappings::add_to_group(map, origin, group, &hosts, &disks, &logins))
             };
-            Ok(session.change(join).await?.into_reply().into())
+            session.change(join).await?
         }
         "remove" => {
             let (messages, hosts) = remove_in_batches(session, group, hosts, LunsOnLeave::Keep).await?;
             let part = |map: &LusMap, origin: &Origin| {
                 block_in_place(|| mappings::remove_from_group(map, origin, group, &hosts, &disks))
             };
-            Ok(session.change(part).await?.with_earlier_messages(messages).into_reply().into())
+            session.change(part).await?.with_earlier_messages(messages)
         }
-        other => Err(Failure::invalid(format!("invalid action '{other}': expected add or remove"))),
-    }
+        other => return Err(Failure::invalid(format!("invalid action '{other}': expected add or remove"))),
+    };
+    Ok(notes.into_iter().fold(changed.into_reply(), Reply::note).into())
 }
 
 /// Parses a host's IQN. Rejects the IQN of the placeholder initiator, a dummy host that reserves the LUNs that no real

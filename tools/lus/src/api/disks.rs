@@ -14,7 +14,7 @@ use crate::cli::size::Size;
 use crate::cluster::image;
 use crate::cluster::session::Session;
 use crate::lu::default_wwn_of;
-use crate::lu::{Identity, Intent, LuCommand, Shape, follow_renames, remove_unmapped};
+use crate::lu::{Identity, Intent, LuCommand, Shape, follow_renames, make_current, remove_unmapped};
 
 /// Handles `api/disk/{pool}/{image}`.
 pub(super) async fn disk(
@@ -34,15 +34,29 @@ pub(super) async fn disk(
     }
 }
 
-async fn change(session: &Session, lu: LuName, fields: &Fields) -> Result<ApiResponse> {
+/// Returns the current name of the disk in the field `disk` of a request that maps or unmaps it, and a note if the request
+/// has a former name.
+pub(super) async fn named_by(
+    session: &Session,
+    method: Method,
+    fields: &Fields,
+) -> Result<(LuName, Option<String>)> {
+    let mut disk = fields.required("disk")?;
+    let intent = if method == Method::Delete { Intent::Revoke } else { Intent::Grant };
+    let note = make_current(session, vec![&mut disk], intent).await?.pop();
+    Ok((disk, note))
+}
+
+async fn change(session: &Session, mut lu: LuName, fields: &Fields) -> Result<ApiResponse> {
     fields.reject_controls()?;
     let size: Option<Size> = fields.optional("size")?;
     match fields.non_empty("mode") {
         Some("create") => create(session, lu, size, fields).await,
         Some("resize") => {
             let size = size.ok_or_else(|| Failure::invalid("the field 'size' is missing"))?;
-            let lu = crate::lu::current_name(session, &lu, Intent::Change).await?;
-            Ok(LuCommand::Resize { lu, size, really: Really { yes: false } }.run(session).await?.into())
+            let note = make_current(session, vec![&mut lu], Intent::Change).await?.pop();
+            let resized = LuCommand::Resize { lu, size, really: Really { yes: false } }.run(session).await?;
+            Ok(ApiResponse::from(resized).with_warning(note))
         }
         Some("reconfigure") => {
             info::disk(session, &lu).await?;

@@ -262,13 +262,24 @@ pub(super) fn add_to_group(
                 return Ok(Change::Already { message: String::new() });
             }
             let lun = Some(lun_for_hosts(map, origin, target, lu, logins)?);
+            let read_only = members_only_read(map, group, lu);
             let (target, group, lu) = (target.clone(), name.clone(), lu.clone());
-            let request = MapGroupLun { target, group, lu, lun, read_only: false };
+            let request = MapGroupLun { target, group, lu, lun, read_only };
             group::map_lun(map, origin, &request, knowledge)
         }));
     }
     let message = format!("hosts and disks added to host group '{name}' of target '{target}'");
     change::together(map, origin, &format!("host group add {target} {name}"), &message, intents)
+}
+
+/// Whether a group has members, and each has a read-only mapping of `lu`. That is so when the Dashboard renames a group
+/// with a read-only LUN: it removes the group, whose members keep their LUNs, and creates another.
+fn members_only_read(map: &LusMap, (target, name): (&Iqn, &GroupName), lu: &LuName) -> bool {
+    let id = map.lu_named(lu).map(|lu| lu.id);
+    let read_only = map.luns(target).filter(|it| it.read_only && Some(it.lu) == id);
+    let readers = BTreeSet::from_iter(read_only.filter_map(|it| it.host.as_ref()));
+    let mut members = map.members(target, name).peekable();
+    members.peek().is_some() && members.all(|host| readers.contains(&host.initiator))
 }
 
 /// Fails if a host that is joining the group has its own mapping of an LU that is neither in the group nor among the

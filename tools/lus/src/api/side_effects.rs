@@ -2,7 +2,7 @@
 //! request that succeeds, so a warning would reach nobody.
 
 use lus_map::access::{Access, Ended, Remembered, Restriction, widenings};
-use lus_map::{Change, Iqn, LusMap, change};
+use lus_map::{Change, GroupName, Iqn, LusMap, change, command};
 use lusd_ceph::Errno;
 
 use super::request::Fields;
@@ -30,7 +30,11 @@ fn check(ended: &[Ended]) -> Result<()> {
     let list =
         protection::list_ended(HEADING, ended.iter().filter(|it| it.restriction != Restriction::HostList));
     let advice = "\nlus restriction ls lists the restrictions of removed hosts and disks, and lus restriction rm drops them";
-    refuse(list.map(|list| if ended.iter().any(|it| it.is_return) { list + advice } else { list }))
+    refuse(
+        list.map(
+            |list| if ended.iter().any(|it| it.is_return && !it.is_foreign) { list + advice } else { list },
+        ),
+    )
 }
 
 /// Checks the removal of a host together with that of its keys, which the [`guard`] does not see.
@@ -54,6 +58,32 @@ pub(super) async fn check_host_removal(
     let left = left.as_ref().or(stored.as_ref());
     let (before, after) = (Access::new(&before, stored.as_ref()), Access::new(&after, left));
     refuse(protection::list(HEADING, widenings(&before, &after, &Remembered::default())))
+}
+
+/// Checks the removal of a host group, which may be the first half of its rename. The group's restrictions stay with its
+/// members, so a group without any would lose them.
+///
+/// # Errors
+/// EPERM for such a group.
+pub(super) async fn check_group_removal(
+    session: &Session,
+    (target, name): (&Iqn, &GroupName),
+    fields: &Fields,
+) -> Result<()> {
+    let Some(map) = session.map_if_any().await?.filter(|_| !is_confirmed(fields)) else { return Ok(()) };
+    let Some(group) = map.group(target, name).filter(|_| map.members(target, name).next().is_none()) else {
+        return Ok(());
+    };
+    let read_only = group.luns.iter().filter(|it| it.read_only).filter_map(|it| map.lu(&it.lu));
+    let read_only = read_only.map(|lu| format!("read-only mapping of {}", lu.name()));
+    let portals =
+        (!group.portals.is_empty()).then(|| Restriction::Portals(group.portals.clone()).to_string());
+    let lost =
+        read_only.chain(portals).map(|it| format!("ends the {it} for future members of host group '{name}'"));
+    let remove = command!("lus host group rm {} {} --yes-i-really-mean-it", target, name);
+    refuse(
+        protection::list(HEADING, lost).map(|list| format!("{list}\nto remove the group anyway: {remove}")),
+    )
 }
 
 fn refuse(list: Option<String>) -> Result<()> {

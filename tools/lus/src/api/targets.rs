@@ -8,13 +8,12 @@ use super::gateway::{GATEWAY, ip_list};
 use super::info::iqn;
 use super::request::{Fields, Method};
 use super::response::ApiResponse;
-use super::{cinder, mappings};
+use super::{cinder, disks, mappings};
 use crate::access::auth::purge_credentials;
 use crate::access::lun::quarantine_logins;
 use crate::access::target::{TargetCommand, no_such_target};
 use crate::cli::error::{Failure, Result};
 use crate::cluster::session::Session;
-use crate::lu::Intent;
 
 /// Handles `api/target/{target}`: creates or removes a target.
 pub(super) async fn target(
@@ -87,12 +86,11 @@ pub(super) async fn lun(
     fields: &Fields,
 ) -> Result<ApiResponse> {
     let target = iqn(target)?;
-    let intent = if method == Method::Delete { Intent::WithoutPool } else { Intent::Grant };
-    let disk = crate::lu::current_name(session, &fields.required("disk")?, intent).await?;
+    let (disk, note) = disks::named_by(session, method, fields).await?;
     if method == Method::Delete {
         let changed =
             session.change(|map, origin| mappings::remove_from_target(map, origin, &target, &disk)).await?;
-        return Ok(changed.into_reply().into());
+        return Ok(ApiResponse::from(changed.into_reply()).with_warning(note));
     }
     let lun: Option<Lun> = fields.optional("lun_id")?;
     let logins = quarantine_logins(session, &target).await?;
@@ -100,5 +98,5 @@ pub(super) async fn lun(
     let add_to_target = if reuses { cinder::add_to_target } else { mappings::add_to_target };
     let changed =
         session.change(|map, origin| add_to_target(map, origin, &target, &disk, lun, &logins)).await?;
-    Ok(changed.into_reply().into())
+    Ok(ApiResponse::from(changed.into_reply()).with_warning(note))
 }

@@ -74,7 +74,7 @@ struct Attempt<'a> {
     before: &'a LusMap,
     increment: Increment,
     notes: Vec<String>,
-    /// The failures to remember restrictions.
+    /// The failures to remember restrictions, and the guesses about renamed targets.
     warnings: Vec<String>,
 }
 
@@ -105,6 +105,9 @@ impl Attempt<'_> {
         let new = Access::new(&after, secrets.as_ref());
         if let Some(stored) = stored {
             let evicted = remembered.add_removals(&old, &new, self.increment.origin.when);
+            if matches!(on_end, OnEnd::Reinstate(_)) {
+                remembered.add_possible_renames(&old, &new, self.increment.origin.when);
+            }
             // Rules from an outdated map must not replace those that a later removal has stored.
             if remembered != stored {
                 if store.epoch().await? != self.before.epoch() {
@@ -125,10 +128,11 @@ impl Attempt<'_> {
             return Ok(None);
         };
         let mut left = remembered.clone();
-        left.drop_returns(&old, &new, remembered.version);
+        self.warnings
+            .extend(left.drop_returns(&old, &new, remembered.version).iter().map(protection::inherited));
         if left != remembered
             && let Err(error) =
-                store.edit_remembered(|it| it.drop_returns(&old, &new, remembered.version)).await
+                store.edit_remembered(|it| drop(it.drop_returns(&old, &new, remembered.version))).await
         {
             self.warnings.push(format!("the remembered restrictions were not updated: {error}"));
         }
@@ -202,7 +206,9 @@ impl Attempt<'_> {
         let with_keys = |stored: &Secrets| with_unset(stored, &keys);
         let next = with_keys(secrets.unwrap_or(&Secrets::new(Default::default())))?;
         let left = ended(old, &Access::new(&self.after()?, next.as_ref().or(secrets)), remembered);
-        check(&left)?;
+        check(&left).map_err(|failure| {
+            Failure::new(failure.errno, failure.message + &protection::ways_out(&left, self.before))
+        })?;
         self.notes.extend(protection::kept(ends.iter().filter(|it| !left.contains(it))));
         if next.is_some() {
             self.session.change_secrets(with_keys).await?;

@@ -40,6 +40,7 @@ impl LuCommand {
             | Self::Access { .. }
             | Self::Limit { .. }
             | Self::DetectZeroes { .. }
+            | Self::ForgetNames { .. }
             | Self::Op(_)
             | Self::Schedule(_)
             | Self::Snap(
@@ -105,7 +106,10 @@ impl LuCommand {
                 (&source.lu, Operation::Clone, with_option(command, "--object-size", size))
             }
             Self::Flatten { lu } => (lu, Operation::Flatten, command!("lus lu flatten {}", lu)),
-            Self::Rename { lu, new } => (lu, Operation::Rename, command!("lus lu rename {} {}", lu, new)),
+            Self::Rename { lu, new, forget } => {
+                let option = if *forget { " --forget" } else { "" };
+                (lu, Operation::Rename, command!("lus lu rename {} {}", lu, new) + option)
+            }
             Self::Trash { lu, really } => {
                 (lu, Operation::Trash, with_confirmation(command!("lus lu trash {}", lu), really.yes))
             }

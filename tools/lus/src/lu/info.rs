@@ -264,6 +264,7 @@ impl LuInfo<'_> {
             let _ = writeln!(text, "    {:<13}{value}", format!("{key}:"));
         };
         line("id", &lu.id.to_string());
+        lu.former_names.iter().for_each(|name| line("former name", &name.to_string()));
         line(
             "size",
             &self
@@ -349,6 +350,7 @@ impl LuInfo<'_> {
             .collect();
         let mut json = json!({
             "name": lu.name(),
+            "former_names": lu.former_names,
             "id": lu.id,
             "size_bytes": self.size(),
             "block_size": lu.block_size,

@@ -1,12 +1,16 @@
-//! Former names. A disk that was renamed or migrated still answers to its old name, until another disk or image has it.
+//! Former names. A disk that was renamed or migrated still answers to its old name, until another disk or image has it,
+//! or an administrator ends it.
 //!
 //! The names in a command are made current before it runs, so its checks, its reply and the map's history all name the
 //! disk that it changes.
+
+use std::collections::BTreeSet;
 
 use lus_map::{Backend, Lu, LuName, Refusal, change, command};
 use lusd_ceph::Errno;
 
 use super::LuCommand;
+use super::access::Access;
 use super::group::GroupCommand;
 use super::op_command::OpCommand;
 use super::renames::{Intent, follow_renames};
@@ -23,55 +27,101 @@ use crate::daemons::location::LocationCommand;
 /// Replaces each former name in `command` by the disk's current name, and says so.
 ///
 /// # Errors
-/// As [`current_name`].
+/// As [`make_current`].
 pub(crate) async fn update_names(session: &Session, command: &mut Command) -> Result<()> {
     let (intent, exact) = match &*command {
         Command::Lu(command) => (command.intent(), command.exact_name().cloned()),
-        Command::Lun(LunCommand::Map { .. }) => (Intent::Grant, None),
+        Command::Lun(LunCommand::Unmap(_)) => (Intent::Revoke, None),
+        Command::Lun(LunCommand::Map { mapping, replace, read_only, .. }) => {
+            let map = if *replace { session.map_if_any().await? } else { None };
+            let only_narrows = map.is_some_and(|map| mapping.is_granted(&map, *read_only));
+            (if only_narrows { Intent::Revoke } else { Intent::Grant }, None)
+        }
         _ => (Intent::WithoutPool, None),
     };
-    let disks = disks_of(command);
-    let names = Vec::from_iter(disks.iter().map(|name| (**name).clone()).chain(exact));
-    follow_renames(session, &names, intent).await?;
-    for name in disks {
-        let current = resolve(session, name).await?;
-        if current != *name {
-            print_stderr(format_args!("logical unit '{name}' is now called '{current}'"));
-            *name = current;
-        }
+    follow_renames(session, exact.as_slice(), intent).await?;
+    let notes = make_current(session, disks_of(command), intent).await?;
+    if !matches!(command, Command::Lu(LuCommand::ForgetNames { .. } | LuCommand::Rename { forget: true, .. }))
+    {
+        notes.iter().for_each(print_stderr);
     }
     Ok(())
 }
 
-/// Returns the current name of the disk that `name` means, or `name` itself if it means none.
+/// Replaces each former name in `names` by the disk's current name, and returns a note for each. An unresponsive pool is
+/// awaited only once.
 ///
 /// # Errors
-/// ENOENT for a former name that another image has taken. That name then ends for good. Also as [`follow_renames`].
-pub(crate) async fn current_name(session: &Session, name: &LuName, intent: Intent) -> Result<LuName> {
-    follow_renames(session, std::slice::from_ref(name), intent).await?;
-    resolve(session, name).await
+/// ENOENT for a former name that another image has taken. That name then ends for good. EAGAIN if the pool of a former
+/// name does not answer, unless the command only shows the disk or ends access. Also as [`follow_renames`].
+pub(crate) async fn make_current(
+    session: &Session,
+    names: Vec<&mut LuName>,
+    intent: Intent,
+) -> Result<Vec<String>> {
+    if names.is_empty() {
+        return Ok(Vec::new());
+    }
+    follow_renames(session, &Vec::from_iter(names.iter().map(|name| (**name).clone())), intent).await?;
+    let Some(map) = session.map_if_any().await? else { return Ok(Vec::new()) };
+    let (mut notes, mut silent_pools) = (Vec::new(), BTreeSet::new());
+    for name in names {
+        let Some(lu) = map.lu_named(name).filter(|lu| !lu.backend.is_named(name)) else { continue };
+        let (LuName::Rbd(spec), current) = (&*name, lu.name()) else { continue };
+        let is_taken = match silent_pools.contains(spec.pool()) {
+            true => None,
+            false => is_another_image(session, name, lu, intent).await?,
+        };
+        match is_taken {
+            Some(false) => {}
+            Some(true) => return Err(end_taken_name(session, name, &current).await),
+            None if matches!(intent, Intent::Show | Intent::Revoke) => {
+                silent_pools.insert(spec.pool().to_owned());
+            }
+            None => {
+                let why = format!(
+                    "pool '{}' does not answer, so another image may have taken the former name {name}; if you mean \
+                     {current}, use that name",
+                    spec.pool()
+                );
+                return Err(Failure::new(Errno::EAGAIN, why));
+            }
+        }
+        notes.push(format!(
+            "logical unit '{name}' is now called '{current}'; to stop the old name from meaning this disk: {}",
+            command!("lus lu forget-names {}", current)
+        ));
+        *name = current;
+    }
+    Ok(notes)
 }
 
-/// [`current_name`] by the names in the map.
-async fn resolve(session: &Session, name: &LuName) -> Result<LuName> {
-    let map = session.map_if_any().await?;
-    let Some(lu) = map.as_ref().and_then(|map| map.lu_named(name)) else { return Ok(name.clone()) };
-    if lu.backend.is_named(name) || !is_another_image(session, name, lu).await? {
-        return Ok(lu.name());
-    }
+/// Ends the former name `name` of the disk `current`, because another image has it. Returns the command's failure.
+async fn end_taken_name(session: &Session, name: &LuName, current: &LuName) -> Failure {
     // If this user cannot change the map, the next command finds the image again.
     let _ = session.change(|map, origin| change::lu::end_former_name(map, origin, name)).await;
     // `--if-exists` must not hide this, or a script would believe that it has unmapped the disk.
-    Err(Failure::not_found(format!(
-        "{}: that disk is now called {}, and another image has its old name; to make a disk of that image: {}",
+    Failure::not_found(format!(
+        "{}: that disk is now called {current}, and another image has its old name; to make a disk of that image: {}",
         Refusal::NoSuchLu(name.clone()),
-        lu.name(),
         command!("lus lu add {}", name)
-    )))
+    ))
 }
 
-/// Whether an image has the name `name`, and is not one of `lu`.
-pub(super) async fn is_another_image(session: &Session, name: &LuName, lu: &Lu) -> Result<bool> {
+/// Whether an image has the name `name`, and is not one of `lu`. Returns `None` if the pool does not answer in the time
+/// that `intent` allows.
+pub(super) async fn is_another_image(
+    session: &Session,
+    name: &LuName,
+    lu: &Lu,
+    intent: Intent,
+) -> Result<Option<bool>> {
+    // A command that fails without an answer can afford to wait longer for it.
+    let limit = if intent == Intent::WithoutPool { Intent::Grant.timeout() } else { intent.timeout() };
+    tokio::time::timeout(limit, finds_another_image(session, name, lu)).await.ok().transpose()
+}
+
+async fn finds_another_image(session: &Session, name: &LuName, lu: &Lu) -> Result<bool> {
     let LuName::Rbd(spec) = name else { return Ok(false) };
     let pool = match image::pool(&session.cluster, spec).await {
         Err(failure) if failure.errno == Errno::ENOENT => return Ok(false),
@@ -101,6 +151,7 @@ impl LuCommand {
     fn intent(&self) -> Intent {
         match self {
             Self::Info { .. } => Intent::Show,
+            Self::Access { access: Access::ReadOnly, .. } | Self::Release { .. } => Intent::Revoke,
             Self::Trash { .. } | Self::Rm { keep_image: false, .. } => Intent::Remove,
             Self::Create { .. }
             | Self::Add { .. }
@@ -147,6 +198,7 @@ impl LuCommand {
             | Self::DetectZeroes { lu, .. }
             | Self::Flatten { lu }
             | Self::Rename { lu, .. }
+            | Self::ForgetNames { lu }
             | Self::Restore { lu }
             | Self::Op(OpCommand::Clear { lu })
             | Self::Snap(

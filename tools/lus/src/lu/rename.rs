@@ -1,7 +1,7 @@
-//! `lus lu rename`: renames an LU's image while hosts use it.
+//! `lus lu rename`: renames an LU's image while hosts use it. `lus lu forget-names` ends its former names.
 
-use lus_map::change::lu::{FoundImage, not_in_trash};
-use lus_map::{Backend, Lu, LuName, LusMap, change, command};
+use lus_map::change::lu::{FoundImage, check_not_migrating, not_in_trash};
+use lus_map::{Backend, Change, Lu, LuName, LusMap, Origin, change, command};
 use lusd_ceph::{Errno, ImageLocation};
 
 use super::disk::no_such_lu;
@@ -11,12 +11,12 @@ use crate::cluster::image;
 use crate::cluster::session::Session;
 
 /// Renames an LU's image and updates the map immediately. Without that update, the daemons would take some seconds to
-/// notice the new name.
+/// notice the new name. With `forget`, the same map change ends the LU's former names.
 ///
 /// # Errors
 /// ENOENT; EINVAL for an LU without an image, or a name in another pool; EEXIST if another LU or image has the name;
-/// EBUSY if the map did not accept the new name.
-pub(super) async fn rename(session: &Session, name: &LuName, new: &LuName) -> Result<Reply> {
+/// EBUSY if the map did not accept the new name, or for `forget` during a migration.
+pub(super) async fn rename(session: &Session, name: &LuName, new: &LuName, forget: bool) -> Result<Reply> {
     let map = session.map_if_any().await?;
     let found = map.as_ref().and_then(|map| Some((map, map.lu_named(name)?)));
     let (map, lu) = found.ok_or_else(|| no_such_lu(name))?;
@@ -32,6 +32,9 @@ pub(super) async fn rename(session: &Session, name: &LuName, new: &LuName) -> Re
         )));
     }
     check_name_unused(map, lu, new)?;
+    if forget {
+        check_not_migrating(lu)?;
+    }
     let pool = image::pool_of(&session.cluster, lu, spec).await?;
     let Some(ImageLocation::Named(current)) = pool.find_images(std::slice::from_ref(image_id)).await?.pop()
     else {
@@ -50,15 +53,34 @@ pub(super) async fn rename(session: &Session, name: &LuName, new: &LuName) -> Re
         image: wanted.clone(),
         pool_id: u64::try_from(pool.id()).unwrap_or_default(),
     };
-    let changed = session
-        .change(|map, origin| change::lu::record_names(map, origin, std::slice::from_ref(&found)))
-        .await?;
+    let record = |map: &LusMap, origin: &Origin| {
+        let recorded = change::lu::record_names(map, origin, std::slice::from_ref(&found))?;
+        if !forget {
+            return Ok(recorded);
+        }
+        let steps = [Some(&recorded), None].map(|step| {
+            move |map: &LusMap, origin: &Origin| match (step, map.lu(&lu.id)) {
+                (Some(recorded), _) => Ok(recorded.clone()),
+                (None, Some(lu)) if lu.backend.is_named(new) => change::lu::forget_names(map, origin, new),
+                (None, _) => Ok(Change::Already { message: String::new() }),
+            }
+        });
+        change::together(map, origin, &format!("lu rename {name} {new} --forget"), "", steps)
+    };
+    let changed = session.change(record).await?;
     match changed.map.lu(&lu.id) {
         Some(lu) if lu.backend.is_named(new) && name == new => {
             Ok(Reply::done(format!("logical unit '{new}' already has that name")))
         }
         Some(lu) if lu.backend.is_named(new) => {
-            Ok(Reply::done(format!("logical unit '{name}' is called '{new}'")))
+            let reply = Reply::done(format!("logical unit '{name}' is called '{new}'"));
+            Ok(match lu.former_names.contains(name) {
+                true => reply.note(format!(
+                    "the old name still works, so scripts and specs that use it act on this disk; to end that: {}",
+                    command!("lus lu forget-names {}", new)
+                )),
+                false => reply,
+            })
         }
         // A concurrent command has taken the name or changed the LU.
         _ => Err(Failure::new(
@@ -66,6 +88,14 @@ pub(super) async fn rename(session: &Session, name: &LuName, new: &LuName) -> Re
             format!("the image was renamed to {wanted}, but logical unit {name} was not: repeat the command"),
         )),
     }
+}
+
+/// Ends the former names of an LU.
+///
+/// # Errors
+/// ENOENT; EBUSY during a migration.
+pub(super) async fn forget_names(session: &Session, name: &LuName) -> Result<Reply> {
+    Ok(session.change(|map, origin| change::lu::forget_names(map, origin, name)).await?.into_reply())
 }
 
 /// Checks that no other LU has the new name. librbd does not know about LUs, and treats the names of trashed images as

@@ -2,25 +2,32 @@
 //! script may already have given the name to another image.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use lus_map::change::lu::{FoundImage, record_names};
-use lus_map::{Backend, Change, ImageSpec, Lu, LuId, LuName, LusMap};
+use lus_map::{Backend, Change, ImageSpec, Lu, LuId, LuName, LusMap, command};
 use lusd_ceph::{Errno, ImageLocation};
 
 use super::names::is_another_image;
 use crate::cli::error::{Failure, Result};
+use crate::cli::output::print_stderr;
 use crate::cluster::image;
 use crate::cluster::session::Session;
+
+/// How long the removal of an image waits for its pool before it says how to end access without the pool.
+const REMOVAL_NOTICE: Duration = Duration::from_secs(10);
 
 /// The effect of a command on a disk, which decides how sure the command must be of the disk's name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Intent {
     /// The command shows the disk. It is the first step when a pool hangs, and has its own timeout for that pool.
     Show,
-    /// The command must also work while the disk's pool hangs, as the revocation of access must.
+    /// The command changes only the map, and works under the disk's current name while its pool hangs.
     WithoutPool,
+    /// The command ends access. It must work under every name of the disk while any pool hangs.
+    Revoke,
     /// The command gives hosts access to the disk.
     Grant,
     /// The command changes the image, and so waits for its pool anyway.
@@ -31,10 +38,10 @@ pub(crate) enum Intent {
 
 impl Intent {
     /// How long the command waits for each pool.
-    fn timeout(self) -> Duration {
+    pub(super) fn timeout(self) -> Duration {
         match self {
             Self::Show => Duration::from_millis(500),
-            Self::WithoutPool => Duration::from_secs(2),
+            Self::WithoutPool | Self::Revoke => Duration::from_secs(2),
             Self::Grant => Duration::from_secs(10),
             Self::Change | Self::Remove => Duration::MAX,
         }
@@ -121,7 +128,7 @@ impl Renames {
         }
         let is_pending = |found: &&FoundImage| found.lu == lu.id && LuName::Rbd(found.image.clone()) != *name;
         let Some(found) = self.found.iter().find(is_pending) else { return Ok(()) };
-        if intent != Intent::Remove && !is_another_image(session, name, lu).await? {
+        if intent != Intent::Remove && is_another_image(session, name, lu, intent).await? == Some(false) {
             return Ok(());
         }
         let why = format!(
@@ -142,8 +149,21 @@ pub(crate) async fn follow_renames(session: &Session, names: &[LuName], intent: 
         return Ok(());
     }
     let Some(map) = session.map_if_any().await? else { return Ok(()) };
-    let renames = Renames::find(session, &map, names, intent).await;
-    let map = renames.record(session, map, false).await;
+    let mut search = pin!(Renames::find(session, &map, names, intent));
+    let renames = match tokio::time::timeout(REMOVAL_NOTICE, &mut search).await {
+        Ok(renames) => renames,
+        Err(_) => {
+            for name in names.iter().filter(|_| intent == Intent::Remove) {
+                print_stderr(format_args!(
+                    "waiting for the pool of {name}, which stays mapped until then; to end all access now and keep \
+                     the image: {}",
+                    command!("lus lu rm {} --keep-image --yes-i-really-mean-it", name)
+                ));
+            }
+            search.await
+        }
+    };
+    let map = renames.record(session, map.clone(), false).await;
     for name in names {
         renames.check(session, &map, name, intent).await?;
     }

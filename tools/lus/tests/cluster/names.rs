@@ -33,7 +33,8 @@ fn reply_to_a_former_name_names_the_disk_that_was_changed() {
     ] {
         let output = f.lus(&line);
         let (note, reply) = output.message().split_once('\n').unwrap();
-        assert_eq!(note, format!("logical unit '{old}' is now called '{new}'"));
+        assert!(note.starts_with(&format!("logical unit '{old}' is now called '{new}'")), "{note}");
+        assert!(note.ends_with(&format!("lus lu forget-names {new}")), "{note}");
         assert!(reply.contains(&new) && !reply.contains(&old), "{line}: {reply}");
     }
     remove(&f, &new);

@@ -31,6 +31,8 @@ pub struct Disks<'a> {
     named: HashMap<LuName, &'a Lu>,
     /// The LUs that the spec lists.
     kept: HashSet<LuId>,
+    /// The former names whose entries have no identity, and so may also ask for a new disk.
+    pub(super) ambiguous: HashSet<&'a LuName>,
 }
 
 impl<'a> Disks<'a> {
@@ -75,7 +77,9 @@ impl<'a> Disks<'a> {
             matches.push(lu.map_or(Match::New(disk), |lu| Match::Existing(disk, lu)));
             listed.insert(&disk.name, lu.map_or_else(|| disk.name.clone(), Lu::name));
         }
-        Ok(Self { matches, listed, named, kept })
+        let anonymous = spec.disks.iter().filter(|disk| disk.id.is_none() && disk.wwn.is_none());
+        let ambiguous = anonymous.map(|disk| &disk.name).filter(|name| listed[name] != **name).collect();
+        Ok(Self { matches, listed, named, kept, ambiguous })
     }
 
     /// Whether the spec has an entry for the disk or image `name`.

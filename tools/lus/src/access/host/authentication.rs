@@ -79,7 +79,7 @@ impl KnownSecrets {
     }
 
     /// Returns a note if some of `hosts` need no secret, although other hosts of the target do.
-    pub(super) fn note_missing(&self, map: &LusMap, target: &Iqn, hosts: &[Iqn]) -> Option<String> {
+    pub(crate) fn note_missing(&self, map: &LusMap, target: &Iqn, hosts: &[Iqn]) -> Option<String> {
         let is_none = |host: &Iqn| self.of(map, target, Some(host)).is_none();
         let without = Vec::from_iter(hosts.iter().filter(|host| is_none(host)));
         let first = without.first()?;

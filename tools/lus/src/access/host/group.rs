@@ -6,6 +6,7 @@ use lus_map::change::portals::RestrictionScope;
 use lus_map::{GroupLun, GroupName, HostGroup, Iqn, LusMap};
 use serde_json::{Value, json};
 
+use crate::access::host::authentication::KnownSecrets;
 use crate::access::host::portals::{self, PortalArgs};
 use crate::access::lun::quarantine_logins;
 use crate::access::target::no_such_target;
@@ -98,7 +99,9 @@ impl GroupCommand {
                     deleted: *deleted,
                 };
                 let add = |map: &_, origin: &_| group::add(map, origin, target, group, hosts, knowledge);
-                Ok(session.change(add).await?.into_reply())
+                let changed = session.change(add).await?;
+                let note = KnownSecrets::read(session).await.note_missing(&changed.map, target, hosts);
+                Ok(note.into_iter().fold(changed.into_reply(), Reply::note))
             }
             Self::Rm { target, group, hosts, really } if hosts.is_empty() => {
                 Ok(remove(session, (target, group), LunsOnLeave::Unmap, really.yes).await?.into_reply())

@@ -1,10 +1,10 @@
 //! Checks a spec against the cluster, and applies it.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap, HashSet};
 
-use lus_map::access::{Access, ended, is_returning_limit, returning_key};
+use lus_map::access::{Access, ended, is_returning_limit, returning_key, revoked_lus};
 use lus_map::operation::Operation;
-use lus_map::{Iqn, LuName, LusMap};
+use lus_map::{Backend, ImageSpec, Iqn, Lu, LuName, LusMap};
 use lus_spec::model::{Disk, Spec};
 use lus_spec::plan::{self, Disks, Match, NewDisk, Plan};
 use lus_spec::{Action, Difference, ImageFacts, Op, exact_size};
@@ -13,9 +13,10 @@ use serde_json::json;
 
 use super::asked::Asked;
 use super::confirm::Risks;
-use super::secrets::SecretChanges;
+use super::secrets::{SecretChanges, missing_secrets};
 use super::tls_keys::KeyChanges;
 use super::{ApplyArgs, map_or_empty};
+use crate::access::host::authentication::KnownSecrets;
 use crate::access::{impact, lun};
 use crate::cli::confirm::{Findings, Risk};
 use crate::cli::error::{Failure, Result};
@@ -44,6 +45,8 @@ struct ImageChanges<'a> {
     growing: Vec<(LuName, u64)>,
     differences: Vec<Difference>,
     notes: Vec<String>,
+    /// The first failure to inspect an existing disk because its pool does not answer.
+    unanswered: Option<Failure>,
 }
 
 impl ApplyArgs {
@@ -91,6 +94,13 @@ impl ApplyArgs {
         }
         let mut secrets = SecretChanges::plan(session, self, &spec, &after, &mut risks).await?;
         let keys = KeyChanges::plan(session, self, &spec, &map, &after, &mut risks).await?;
+        // An unresponsive pool must not stop a file that ends access or replaces a key.
+        let revokes = revoked_lus(&map, &after, &map.diff(&after)).is_some()
+            || !(secrets.differences.is_empty() && keys.differences.is_empty());
+        let unanswered = match found.unanswered.take() {
+            Some(failure) if !revokes => return Err(failure),
+            unanswered => unanswered,
+        };
         let stored = session.secrets_if_permitted().await?;
         let remembered =
             if commit::adds_entries(&map, &after) { session.remembered().await? } else { Default::default() };
@@ -126,6 +136,8 @@ impl ApplyArgs {
         notes.extend(protection::warning(&asked, &map, &after));
         notes.extend(protection::kept(limits.iter().chain(locked)));
         notes.extend((!locked.is_empty()).then(|| LOCK_NOTE.to_owned()));
+        let secured = KnownSecrets::Read(Some(secrets.applied_to(stored.as_ref())?));
+        notes.extend(missing_secrets(&spec, (&map, &after), &secured));
         if self.dry_run {
             notes.extend(impact::preview(session, &map, &after).await);
         } else if !differences.is_empty() {
@@ -160,7 +172,18 @@ impl ApplyArgs {
                 )
             })?;
         }
-        Ok(self.reply(&differences, notes, &risks))
+        let reply = self.reply(&differences, notes, &risks);
+        Ok(match unanswered {
+            Some(failure) => reply.with_failure(Failure::new(
+                failure.errno,
+                format!(
+                    "{}, so its images were neither checked nor resized; the other changes do not need it. Repeat the \
+                     command when the pool works",
+                    failure.message
+                ),
+            )),
+            None => reply,
+        })
     }
 
     fn read(&self) -> Result<Spec> {
@@ -180,18 +203,20 @@ impl ApplyArgs {
         disks: &Disks<'a>,
         images: &mut Images<'_>,
     ) -> Result<ImageChanges<'a>> {
-        let mut changes = ImageChanges::default();
+        let (mut changes, mut silent_pools) = (ImageChanges::default(), HashSet::new());
         let mut progress = Progress::new("checking disks", disks.matches.len());
         for found in &disks.matches {
             let (Match::Existing(disk, _) | Match::New(disk)) = *found;
             let at = |failure| self.at(disk.line, failure);
-            if let Match::Existing(_, lu) = found {
-                declared::check_former_name(session, disk, lu).await.map_err(at)?;
-            }
             let (name, current) = match *found {
-                Match::Existing(..) if disk.size.is_none() => (disk.name.clone(), None),
                 Match::Existing(_, lu) => {
-                    (lu.name(), images.facts(lu).await.map_err(at)?.zip(Some(lu.block_size)))
+                    match inspect_existing(session, (disk, lu), images, &mut silent_pools).await {
+                        Err(failure) if failure.errno == Errno::ETIMEDOUT => {
+                            changes.unanswered.get_or_insert(at(failure));
+                            (lu.name(), None)
+                        }
+                        facts => (lu.name(), facts.map_err(at)?.zip(Some(lu.block_size))),
+                    }
                 }
                 Match::New(_) => {
                     let seen = images.inspect(map, disk).await.map_err(at)?;
@@ -239,7 +264,8 @@ impl ApplyArgs {
         let mut protocols: BTreeSet<_> = map.all_luns().map(|it| (it.lu, it.target.is_nqn())).collect();
         for step in plan.steps() {
             if let Op::Map { lu, .. } = &step.op {
-                let checked = renames.check(session, map, lu, Intent::Grant).await;
+                let intent = if step.op.grants_nothing(map) { Intent::Revoke } else { Intent::Grant };
+                let checked = renames.check(session, map, lu, intent).await;
                 checked.map_err(|failure| self.at(step.line, failure))?;
             }
             let checked = match &step.op {
@@ -290,6 +316,43 @@ impl ApplyArgs {
         };
         notes.into_iter().fold(Reply::data(plain, json), Reply::note).note(summary)
     }
+}
+
+/// Checks the name in the entry of an existing disk, and reads its image if the entry has a size.
+///
+/// # Errors
+/// ETIMEDOUT if a pool does not answer. That pool joins `silent_pools`, and is not awaited again.
+async fn inspect_existing(
+    session: &Session,
+    (disk, lu): (&Disk, &Lu),
+    images: &mut Images<'_>,
+    silent_pools: &mut HashSet<String>,
+) -> Result<Option<ImageFacts>> {
+    let (LuName::Rbd(written), Backend::Rbd { image: current, .. }) = (&disk.name, &lu.backend) else {
+        return Ok(None);
+    };
+    if written != current && disk.id.is_none() {
+        unless_silent(silent_pools, written, declared::check_former_name(session, disk, lu)).await?;
+    }
+    match disk.size {
+        None => Ok(None),
+        Some(_) => unless_silent(silent_pools, current, images.facts(lu)).await,
+    }
+}
+
+async fn unless_silent<T>(
+    silent_pools: &mut HashSet<String>,
+    image: &ImageSpec,
+    lookup: impl Future<Output = Result<T>>,
+) -> Result<T> {
+    if silent_pools.contains(image.pool()) {
+        return Err(declared::unresponsive(image));
+    }
+    let found = lookup.await;
+    if found.as_ref().is_err_and(|failure| failure.errno == Errno::ETIMEDOUT) {
+        silent_pools.insert(image.pool().to_owned());
+    }
+    found
 }
 
 /// Returns the missing images whose names are probably mistakes, each with the reason.

@@ -3,7 +3,9 @@
 use std::collections::{BTreeSet, HashSet};
 use std::path::Path;
 
-use lus_map::{Chap, Credentials, LusMap, Secret, Secrets, SecretsChangeError, Subject};
+use lus_map::{
+    Chap, Credentials, Host, Iqn, LusMap, PLACEHOLDER_IQN, Secret, Secrets, SecretsChangeError, Subject,
+};
 use lus_spec::model::{self, Auth, SecretSource, Spec};
 use lus_spec::{Action, Difference};
 use lusd_ceph::Errno;
@@ -11,6 +13,7 @@ use lusd_ceph::Errno;
 use super::ApplyArgs;
 use super::confirm::Risks;
 use crate::access::auth;
+use crate::access::host::authentication::KnownSecrets;
 use crate::cli::confirm::Risk;
 use crate::cli::error::{Failure, Result};
 use crate::cli::output::count;
@@ -198,4 +201,27 @@ fn read_secret(path: &Path, subject: &Subject) -> Result<(Secret, bool)> {
             count(lines.len(), "line")
         ))),
     }
+}
+
+/// Returns a note for each target in which a host is added or joins a group without a secret, although other hosts have one.
+/// `chap: none` says that this is intended.
+pub(super) fn missing_secrets(
+    spec: &Spec,
+    (before, after): (&LusMap, &LusMap),
+    secrets: &KnownSecrets,
+) -> Vec<String> {
+    let intended = spec.auth.iter().filter(|auth| auth.chap.is_none() && !auth.is_doubtful);
+    let intended = BTreeSet::from_iter(intended.map(|auth| &auth.subject));
+    let is_unexpected = |new: &&Host| {
+        let old = before.host(&new.target, &new.initiator);
+        old.is_none_or(|old| new.group.is_some() && new.group != old.group)
+            && new.initiator.as_str() != PLACEHOLDER_IQN
+            && !intended.contains(&Subject::Host(new.target.clone(), new.initiator.clone()))
+    };
+    let note = |target: &Iqn| {
+        let hosts =
+            Vec::from_iter(after.hosts(target).filter(is_unexpected).map(|host| host.initiator.clone()));
+        secrets.note_missing(after, target, &hosts)
+    };
+    spec.targets.iter().filter_map(|target| note(&target.name)).collect()
 }

@@ -21,6 +21,7 @@ use crate::cli::output::{Reply, print_stderr};
 use crate::cli::size::Size;
 use crate::cluster::session::Session;
 use crate::cluster::{caps, image};
+use crate::lu::Intent;
 use crate::lu::former::Former;
 use crate::lu::observe::observe;
 use crate::lu::{Identity, LuCommand, free_space, place};
@@ -98,7 +99,7 @@ impl<'a> Images<'a> {
                 Err(Failure::not_found(format!("the image of {spec} is gone")))
             }
             Ok(facts) => facts.map(Some),
-            Err(_) => Err(Failure::new(Errno::ETIMEDOUT, format!("pool '{}' does not answer", spec.pool()))),
+            Err(_) => Err(unresponsive(spec)),
         }
     }
 
@@ -329,13 +330,22 @@ async fn remove_leftover(pool: &Pool, spec: &ImageSpec) -> Result<()> {
     Ok(pool.remove_image(spec.image(), |_, _| {}).await?)
 }
 
+/// The failure of a lookup in the pool of `spec` that has timed out.
+pub(crate) fn unresponsive(spec: &ImageSpec) -> Failure {
+    Failure::new(Errno::ETIMEDOUT, format!("pool '{}' does not answer", spec.pool()))
+}
+
 /// Refuses an entry without an ID that uses a former name of `lu`, if another image has that name now.
+///
+/// # Errors
+/// EEXIST; ETIMEDOUT if the pool of that name does not answer.
 pub(crate) async fn check_former_name(session: &Session, disk: &Disk, lu: &Lu) -> Result<()> {
-    let spec = &disk.name;
-    if disk.id.is_some()
-        || *spec == lu.name()
-        || !crate::lu::names::is_another_image(session, spec, lu).await?
-    {
+    let LuName::Rbd(spec) = &disk.name else { return Ok(()) };
+    if disk.id.is_some() || disk.name == lu.name() {
+        return Ok(());
+    }
+    let is_taken = crate::lu::names::is_another_image(session, &disk.name, lu, Intent::Grant).await?;
+    if !is_taken.ok_or_else(|| unresponsive(spec))? {
         return Ok(());
     }
     let (now, add) = (lu.name(), lus_map::command!("lus lu add {}", spec));
