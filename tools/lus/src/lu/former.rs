@@ -147,6 +147,11 @@ impl Former {
         self.image_id == image_id
     }
 
+    /// Returns true if an LU has served the image `image_id` with blocks of this size.
+    pub(super) fn has_served(&self, image_id: &str, block_size: lus_map::BlockSize) -> bool {
+        self.is_of(image_id) && self.block_size == block_size.bytes()
+    }
+
     /// The id and the WWN of this LU and of the earlier ones. A namespace UUID counts as a second id.
     pub(super) fn identities(&self) -> impl Iterator<Item = (LuId, String)> {
         [self]

@@ -299,7 +299,9 @@ async fn find_replacement_image(
     let image = image::open_candidate(&pool, spec).await?;
     let checked = async {
         image::check_servable(&pool, &image, spec).await?;
-        image::check_striping(&image, spec, lu.block_size)?;
+        if image.id() != image_id {
+            image::check_striping(&image, spec, lu.block_size)?;
+        }
         Size(image.size())
             .in_blocks(lu.block_size)
             .map_err(|why| Failure::invalid(format!("image {spec}: {why}")))?;
