@@ -8,23 +8,19 @@
 //! No other flatten may run meanwhile. Once the parent is detached, a trim removes its object, and an OSD cannot tell
 //! that object from one that a late copy-up has to create.
 
+use std::sync::Weak;
+
 use lusd_ceph_sys as sys;
-use tokio::task::JoinSet;
 
 use crate::admin::on_progress_or_stop;
+use crate::data_objects::{DataObjects, SCAN_STEP, missing};
 use crate::error::check;
-use crate::object_map::{MAP_CHUNK, MAP_HEADER_BYTES, STATES_PER_BYTE, listed};
-use crate::{Error, Image, ImageHeader, Pool, ReadOp, Result};
+use crate::image::Inner;
+use crate::object_map::{is_listed, map_name};
+use crate::{Error, Features, Image, ImageHeader, Pool, Result};
 
-/// Maximum number of concurrent object lookups.
-const LOOKUPS: usize = 64;
 /// Maximum size of one image read, in bytes.
 const READ_CHUNK: u64 = 4 << 20;
-
-/// The name of an image's data object `number`.
-pub fn object_name(header: &ImageHeader, number: u64) -> String {
-    format!("{}.{number:016x}", header.object_prefix)
-}
 
 /// The offsets in the image of an object's stripe units, in order.
 fn stripe_units(header: &ImageHeader, number: u64) -> impl Iterator<Item = u64> + use<> {
@@ -34,46 +30,63 @@ fn stripe_units(header: &ImageHeader, number: u64) -> impl Iterator<Item = u64> 
     (0..layout.object_size / unit).map(move |row| start + row * unit * layout.stripe_count)
 }
 
-/// Returns the object numbers in `numbers` whose objects do not exist.
-async fn missing(data: &Pool, header: &ImageHeader, numbers: Vec<u64>) -> Result<Vec<u64>> {
-    let (mut numbers, mut lookups, mut missing) = (numbers.into_iter(), JoinSet::new(), Vec::new());
-    loop {
-        for number in numbers.by_ref().take(LOOKUPS - lookups.len()) {
-            let (data, name) = (data.clone(), object_name(header, number));
-            lookups.spawn(async move { (number, data.read(&name, ReadOp::new().stat()).await) });
+/// Returns the objects that the map lists but that do not exist, among those that begin before `overlap`. The scan stops
+/// early once `is_wanted` returns false.
+async fn listed_but_missing(
+    (pool, data): (&Pool, &Pool),
+    (image_id, header): (&str, &ImageHeader),
+    overlap: u64,
+    is_wanted: impl Fn() -> bool,
+) -> Result<Vec<u64>> {
+    let (map, objects) = (map_name(image_id, None), header.layout.objects_of(0..overlap).end);
+    let reads_parent = |number: &u64| stripe_units(header, *number).next().is_some_and(|at| at < overlap);
+    let mut unfinished = Vec::new();
+    for first in (0..objects).step_by(SCAN_STEP as usize) {
+        if !is_wanted() {
+            break;
         }
-        let Some(found) = lookups.join_next().await else { return Ok(missing) };
-        match found.map_err(|_| Error::Shutdown { op: "stat" })? {
-            (number, Err(error)) if error.is_not_found() => missing.push(number),
-            (_, found) => drop(found?),
-        }
+        let states = (first..).zip(pool.states(&map, first..objects.min(first + SCAN_STEP)).await?);
+        let listed = states.filter(|(_, state)| is_listed(*state)).map(|(number, _)| number);
+        unfinished.extend(missing(data, header, listed.filter(reads_parent).collect()).await?);
     }
+    Ok(unfinished)
+}
+
+/// Completes the interrupted copy-ups of a served clone beside another client's flatten, and returns their number. They
+/// pass through librbd, which orders them with the end of the flatten. Only a copy-up keeps `image` open.
+pub(crate) async fn finish_copy_ups(
+    pool: &Pool,
+    image_id: &str,
+    image: &Weak<Inner>,
+    is_running: impl Fn() -> bool,
+) -> Result<usize> {
+    let DataObjects { header, data, .. } = DataObjects::of(pool, image_id).await?;
+    let open = || image.upgrade().filter(|_| is_running()).map(|inner| Image { inner });
+    // See `Image::copy_up` for journaling.
+    let is_possible = header.head_parent().is_some() && !header.features.contains(Features::JOURNALING);
+    let overlap = match open().filter(|_| is_possible) {
+        Some(image) => image.overlap().await?,
+        None => return Ok(0),
+    };
+    let unfinished = listed_but_missing((pool, &data), (image_id, &header), overlap, &is_running).await?;
+    for offset in unfinished.iter().filter_map(|number| stripe_units(&header, *number).next()) {
+        let Some(image) = open() else { break };
+        let failed =
+            |errno| Error::Os { op: "rbd_aio_compare_and_write", object: image_id.to_owned(), errno };
+        image.copy_up(offset).map_err(failed)?.await.map_err(failed)?;
+    }
+    Ok(unfinished.len())
 }
 
 impl Image {
-    /// Returns the objects that the object map lists but that do not exist, if they overlap the parent. `pool` holds the
-    /// image's header and `data` its data objects.
+    /// Returns the objects that the object map lists but that do not exist, if they overlap the parent.
     ///
     /// # Errors
     /// Any RADOS or librbd error.
-    pub async fn unfinished_copyups(&self, pool: &Pool, data: &Pool) -> Result<Vec<u64>> {
-        let (header, overlap) = (pool.image_header(self.id(), &[]).await?, self.overlap().await?);
-        let count = header.layout.stripe_count;
-        let objects = overlap.div_ceil(header.layout.object_size * count) * count;
-        let (map, bytes) = (format!("rbd_object_map.{}", self.id()), objects.div_ceil(STATES_PER_BYTE));
-        let reads_parent =
-            |number: &u64| stripe_units(&header, *number).next().is_some_and(|at| at < overlap);
-        let mut unfinished = Vec::new();
-        for at in (0..bytes.div_ceil(MAP_CHUNK)).map(|chunk| chunk * MAP_CHUNK) {
-            let read = ReadOp::new().read(MAP_HEADER_BYTES + at, MAP_CHUNK.min(bytes - at) as usize);
-            let states = match pool.read(&map, read).await {
-                Err(error) if error.is_not_found() => break,
-                reply => reply?.data,
-            };
-            let numbers = listed(&states, at * STATES_PER_BYTE).filter(reads_parent).collect();
-            unfinished.extend(missing(data, &header, numbers).await?);
-        }
-        Ok(unfinished)
+    pub async fn unfinished_copyups(&self) -> Result<Vec<u64>> {
+        let pool = self.header_pool()?;
+        let DataObjects { header, data, .. } = DataObjects::of(pool, self.id()).await?;
+        listed_but_missing((pool, &data), (self.id(), &header), self.overlap().await?, || true).await
     }
 
     /// Asks the header, because a read-only handle keeps reading the parent after another client's flatten has ended. A

@@ -4,6 +4,7 @@
 //! `cls_rbd` for image format 2.
 
 use std::collections::BTreeMap;
+use std::hash::{DefaultHasher, Hash, Hasher};
 
 use bytes::Bytes;
 
@@ -16,7 +17,7 @@ pub(crate) const SNAPSHOT_PREFIX: &str = "snapshot_";
 /// Prefix of the metadata keys that override librbd's options.
 pub(crate) const OPTION_PREFIX: &str = "conf_";
 /// The omap keys that are read for an [`ImageHeader`], in addition to metadata.
-const KEYS: [&str; 9] = [
+const KEYS: [&str; 12] = [
     "size",
     "order",
     "features",
@@ -26,6 +27,9 @@ const KEYS: [&str; 9] = [
     "data_pool_id",
     "parent",
     "migration",
+    "snap_seq",
+    "flags",
+    "op_features",
 ];
 /// First version of a snapshot's encoding that has no embedded parent (Ceph 14).
 pub(crate) const SNAPSHOT_VERSION: u8 = 8;
@@ -37,6 +41,9 @@ const OBJECT_MAP_INVALID: u64 = 1;
 pub struct ImageHeader {
     /// The RADOS version of the header object. Header changes increase it; watches do not.
     pub version: u64,
+    /// A hash of the fields that librbd keeps in memory. Unlike the version, it does not change with the lock, the
+    /// timestamps or other metadata than options. It is valid only within one process.
+    pub fingerprint: u64,
     /// Size in bytes.
     pub size: u64,
     /// Object size and striping.
@@ -132,7 +139,7 @@ impl<'a> Decoder<'a> {
         self.0.split_off(..len)
     }
 
-    fn array<const N: usize>(&mut self) -> Option<[u8; N]> {
+    pub(crate) fn array<const N: usize>(&mut self) -> Option<[u8; N]> {
         self.bytes(N)?.try_into().ok()
     }
 
@@ -140,7 +147,7 @@ impl<'a> Decoder<'a> {
         self.array().map(u8::from_le_bytes)
     }
 
-    fn u64(&mut self) -> Option<u64> {
+    pub(crate) fn u64(&mut self) -> Option<u64> {
         self.array().map(u64::from_le_bytes)
     }
 
@@ -259,8 +266,15 @@ impl ImageHeader {
             Some(raw) => Some(Migration::decode(raw)?),
             None => None,
         };
+        let mut hasher = DefaultHasher::new();
+        let is_option =
+            |key: &str| key.strip_prefix(METADATA_PREFIX).is_some_and(|it| it.starts_with(OPTION_PREFIX));
+        for entry in omap.iter().filter(|(key, _)| KEYS.contains(&key.as_str()) || is_option(key)) {
+            entry.hash(&mut hasher);
+        }
         Some(Self {
             version,
+            fingerprint: hasher.finish(),
             size: number("size")?,
             layout,
             features: Features(number("features")?),

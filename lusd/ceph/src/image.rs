@@ -17,9 +17,9 @@ use crate::{
     Error, Features, ImageOptions, MirrorState, Pool, Result,
     cluster::text,
     error::{check, cstring, name_cstring},
+    header_watch::HeaderWatch,
     pool_limit::blocking_in,
     preparations::{Preparation, Unsubmitted},
-    quiesce::QuiesceWatch,
     reaper,
 };
 
@@ -48,8 +48,6 @@ pub enum OpenMode {
 enum OpenBy {
     Name,
     Id,
-    /// By id, for an LU's owner.
-    IdToServe,
 }
 
 /// The common signature of the four `rbd_open*` functions.
@@ -76,7 +74,8 @@ pub(crate) struct Inner {
     /// True from a quiesce until its end.
     is_taking_snapshot: AtomicBool,
     update_watch: OnceLock<UpdateWatch>,
-    pub(crate) quiesce_watch: Option<Arc<QuiesceWatch>>,
+    /// Set for the handle of an LU's owner.
+    pub(crate) header_watch: OnceLock<Arc<HeaderWatch>>,
     pub(crate) unsubmitted: Unsubmitted,
     name: String,
     id: String,
@@ -145,8 +144,7 @@ struct UpdateWatch {
 struct Closing {
     raw: sys::rbd_image_t,
     update_watch: Option<UpdateWatch>,
-    /// Keeps the argument of the quiesce callbacks alive until the handle is closed.
-    _quiesce_watch: Option<Arc<QuiesceWatch>>,
+    header_watch: Option<Arc<HeaderWatch>>,
     /// Keeps the RADOS client alive until the handle is closed.
     _pool: Option<Pool>,
 }
@@ -157,6 +155,9 @@ unsafe impl Send for Closing {}
 impl Closing {
     /// Closes the image. Blocks until librbd has finished all its work on it.
     fn close(self) -> c_int {
+        if let Some(header_watch) = &self.header_watch {
+            header_watch.close();
+        }
         if let Some(update_watch) = &self.update_watch {
             // SAFETY: the handle is valid and the watch is registered. `rbd_update_unwatch` waits for running
             // callbacks, so `arg` is unused afterwards, and it is freed only here.
@@ -181,7 +182,7 @@ impl Drop for Inner {
         let closing = Closing {
             raw: self.raw,
             update_watch: self.update_watch.take(),
-            _quiesce_watch: self.quiesce_watch.take(),
+            header_watch: self.header_watch.take(),
             _pool: self.pool.take(),
         };
         let closed = self.closed.clone();
@@ -240,7 +241,7 @@ impl Inner {
             header_changes: AtomicU64::new(0),
             is_taking_snapshot: AtomicBool::new(false),
             update_watch: OnceLock::new(),
-            quiesce_watch: None,
+            header_watch: OnceLock::new(),
             unsubmitted: Unsubmitted::default(),
             name,
             id,
@@ -261,6 +262,9 @@ extern "C" fn on_update(arg: *mut c_void) {
     let weak = unsafe { &*arg.cast::<Weak<Inner>>() };
     let Some(inner) = weak.upgrade() else { return };
     inner.header_changes.fetch_add(1, Ordering::Release);
+    if let Some(watch) = inner.header_watch.get() {
+        watch.hold.note_announcement();
+    }
     if !inner.refresh_queued.swap(true, Ordering::AcqRel) {
         reaper::run(move || {
             inner.refresh_queued.store(false, Ordering::Release);
@@ -294,9 +298,8 @@ impl Image {
         }
         let version = pool.header_version(id).await;
         let image = Self::open_as(pool, id, OpenBy::Id, mode).await?;
-        match version {
-            Some(version) => image.refresh_if_changed(version).await?,
-            None => image.refresh().await?,
+        if version.is_none() || pool.header_version(id).await != version {
+            image.refresh().await?;
         }
         image.with_listed_options().await
     }
@@ -313,8 +316,8 @@ impl Image {
         version: u64,
         pool_options: impl Future<Output = Result<ImageOptions>>,
     ) -> Result<Image> {
-        let image = Self::open_as(pool, id, OpenBy::IdToServe, OpenMode::ReadWrite).await?;
-        let header = pool.image_header(id, &[]).await?;
+        let image = Self::open_as(pool, id, OpenBy::Id, OpenMode::ReadWrite).await?;
+        let (header, ()) = tokio::try_join!(pool.image_header(id, &[]), HeaderWatch::start(&image))?;
         if header.version != version {
             image.refresh().await?;
         }
@@ -355,10 +358,8 @@ impl Image {
         let (open, op): (Open, _) = match (handle, writes) {
             (OpenBy::Name, true) => (sys::rbd_open, "rbd_open"),
             (OpenBy::Name, false) => (sys::rbd_open_read_only, "rbd_open_read_only"),
-            (OpenBy::Id | OpenBy::IdToServe, true) => (sys::rbd_open_by_id, "rbd_open_by_id"),
-            (OpenBy::Id | OpenBy::IdToServe, false) => {
-                (sys::rbd_open_by_id_read_only, "rbd_open_by_id_read_only")
-            }
+            (OpenBy::Id, true) => (sys::rbd_open_by_id, "rbd_open_by_id"),
+            (OpenBy::Id, false) => (sys::rbd_open_by_id_read_only, "rbd_open_by_id_read_only"),
         };
         // SAFETY: the ioctx and the output pointer are valid, the name is NUL-terminated, and the snapshot name may be
         // null.
@@ -366,9 +367,6 @@ impl Image {
         check(op, &name, rc)?;
         // From here on dropping `inner` closes the handle.
         let mut inner = Inner::new(raw, name, String::new(), mode, Some(pool));
-        if matches!(handle, OpenBy::IdToServe) {
-            QuiesceWatch::register(&mut inner)?;
-        }
         inner.id = read_id(&inner)?;
         inner.layout = read_layout(&inner)?;
         // SAFETY: live handle.
@@ -471,7 +469,7 @@ impl Image {
     /// Returns true while a snapshot is being taken, unless it skips the quiesce. Writes may then already follow a snapshot
     /// that [`Image::header_changes`] has not counted. Call that function after this one.
     ///
-    /// After a failed quiesce or a very slow snapshot, it stays true until the next snapshot has ended.
+    /// If the end of a quiesce is missed, it stays true until the next snapshot has ended.
     pub fn is_taking_snapshot(&self) -> bool {
         self.inner.is_taking_snapshot.load(Ordering::Acquire)
     }
@@ -644,14 +642,18 @@ impl Image {
     /// EROFS if another client holds the lock, EACCES without the caps to blocklist, ESHUTDOWN if this client is
     /// fenced.
     pub async fn lock_acquire(&self) -> Result<()> {
+        let watch = self.inner.header_watch.get();
+        if let Some(watch) = watch {
+            watch.note_lock_request();
+        }
         self.call("rbd_lock_acquire", |inner| {
             // SAFETY: live handle.
             let rc = unsafe { sys::rbd_lock_acquire(inner.raw, sys::RBD_LOCK_MODE_EXCLUSIVE) };
             check("rbd_lock_acquire", &inner.name, rc).map(drop)
         })
         .await?;
-        if let Some(watch) = &self.inner.quiesce_watch {
-            watch.enable_flush(&self.inner);
+        if let Some(watch) = watch {
+            watch.quiesces.enable_flush();
         }
         Ok(())
     }

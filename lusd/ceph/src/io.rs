@@ -9,11 +9,15 @@
 //! can still be overtaken while it waits for the object map. To order two writes, wait for the first to complete before
 //! submitting the second.
 //!
+//! In the handle of an LU's owner, a change can wait [before its submission](crate::write_hold) and
+//! [before its completion](crate::rebuild).
+//!
 //! This module guards against two librbd pitfalls: a write past the end of the image is clipped and reported as
 //! successful, and an operation that is rejected on submission never completes.
 
 use lusd_completion::{Op, OpBuffers, finish};
 use std::ffi::c_void;
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
@@ -21,6 +25,8 @@ use lusd_ceph_sys as sys;
 use smallvec::SmallVec;
 use tokio::sync::oneshot;
 
+use crate::header_watch::HeaderWatch;
+use crate::image::Inner;
 use crate::{CompletionQueue, Errno, Image};
 
 /// Maximum length of a read or write. The SCSI layer enforces a much lower limit of a few MiB.
@@ -48,6 +54,20 @@ type Callback = extern "C" fn(sys::rbd_completion_t, *mut c_void);
 struct Observed<F> {
     op: *mut Op,
     observer: F,
+    /// The image and the range of a change. `op` keeps the image alive.
+    change: Option<(*const Inner, Range<u64>)>,
+}
+
+/// A held submission. Its pointers refer to memory that it owns, or that its operation owns.
+struct Held<F>(F);
+
+// SAFETY: the operation and its observer are Send, and the submission is their only user.
+unsafe impl<F> Send for Held<F> {}
+
+impl<F: FnOnce()> Held<F> {
+    fn run(self) {
+        self.0();
+    }
 }
 
 /// The argument of librbd's callback for an operation whose result goes to a future.
@@ -57,18 +77,27 @@ struct Awaited {
     buffer: Vec<u8>,
     /// Keeps the image open. Dropping the last reference closes it on a background thread.
     image: Image,
+    /// The range of a change.
+    change: Option<Range<u64>>,
 }
 
 /// Hides the type of the closure in an [`Observed`].
 trait Observer {
     /// Stores the operation, and returns the callback that takes this value as its argument.
     fn attach(&mut self, op: *mut Op) -> Callback;
+
+    /// Marks the operation as a change of this range of `image`.
+    fn set_change(&mut self, _image: *const Inner, _range: Range<u64>) {}
 }
 
 impl<F: FnOnce(Result<(), Errno>) + Send> Observer for Observed<F> {
     fn attach(&mut self, op: *mut Op) -> Callback {
         self.op = op;
         complete_observed::<F>
+    }
+
+    fn set_change(&mut self, image: *const Inner, range: Range<u64>) {
+        self.change = Some((image, range));
     }
 }
 
@@ -120,8 +149,12 @@ impl Token {
     /// `observer` is told the operation's result before the completion is posted. It runs on a librbd thread,
     /// so it must not block. If the operation cannot be submitted, the observer is dropped without a call.
     pub fn observed(token: u64, observer: impl FnOnce(Result<(), Errno>) + Send + 'static) -> Self {
-        Self { token, observer: Some(Box::new(Observed { op: std::ptr::null_mut(), observer })) }
+        Self { token, observer: Some(observed(observer)) }
     }
+}
+
+fn observed(observer: impl FnOnce(Result<(), Errno>) + Send + 'static) -> Box<dyn Observer> {
+    Box::new(Observed { op: std::ptr::null_mut(), observer, change: None })
 }
 
 impl From<u64> for Token {
@@ -201,9 +234,14 @@ impl Image {
             let part = part.as_ptr();
             let op = Op::new(queue, token, Some(self.inner.clone()), OpBuffers::Write(data), 0);
             // SAFETY: the operation owns `len` bytes at `part` until it completes; the range is inside the image.
-            return self.submit(op, observer, |image, completion| unsafe {
-                sys::rbd_aio_write(image, offset, len, part.cast(), completion)
-            });
+            return self.submit_change(
+                op,
+                observer,
+                offset..offset + len as u64,
+                move |image, completion| unsafe {
+                    sys::rbd_aio_write(image, offset, len, part.cast(), completion)
+                },
+            );
         }
         let parts: SmallVec<[libc::iovec; 8]> = data
             .iter()
@@ -213,7 +251,7 @@ impl Image {
         let op = Op::new(queue, token, Some(self.inner.clone()), OpBuffers::Write(data), 0);
         // SAFETY: librbd reads the iovec array only during the call. The operation owns the buffers until it completes,
         // and librbd does not write to them.
-        self.submit(op, observer, |image, completion| unsafe {
+        self.submit_change(op, observer, offset..offset + len as u64, move |image, completion| unsafe {
             sys::rbd_aio_writev(image, parts.as_ptr(), parts.len() as i32, offset, completion)
         })
     }
@@ -228,6 +266,16 @@ impl Image {
         let op = Op::new(queue, token, Some(self.inner.clone()), OpBuffers::None, 0);
         // SAFETY: live handle.
         self.submit(op, observer, |image, completion| unsafe { sys::rbd_aio_flush(image, completion) })
+    }
+
+    /// Like [`Image::flush`], but the result goes to the returned future.
+    pub(crate) fn flush_awaited(
+        &self,
+    ) -> Result<impl Future<Output = Result<Vec<u8>, Errno>> + Send + use<>, Errno> {
+        // SAFETY: live handle.
+        self.submit_with_buffer(Vec::new(), &|image, completion| unsafe {
+            sys::rbd_aio_flush(image, completion)
+        })
     }
 
     /// Deallocates a range, best effort. librbd skips any part that does not cover whole units of
@@ -246,7 +294,7 @@ impl Image {
         self.check_long_range(offset, len)?;
         let op = Op::new(queue, token, Some(self.inner.clone()), OpBuffers::None, 0);
         // SAFETY: live handle, a range inside the image.
-        self.submit(op, None, |image, completion| unsafe {
+        self.submit_change(op, None, offset..offset + len, move |image, completion| unsafe {
             sys::rbd_aio_discard(image, offset, len, completion)
         })
     }
@@ -268,7 +316,7 @@ impl Image {
         let flags = if thick { sys::RBD_WRITE_ZEROES_FLAG_THICK_PROVISION } else { 0 };
         let op = Op::new(queue, token, Some(self.inner.clone()), OpBuffers::None, 0);
         // SAFETY: live handle, a range inside the image.
-        self.submit(op, observer, |image, completion| unsafe {
+        self.submit_change(op, observer, offset..offset + len, move |image, completion| unsafe {
             sys::rbd_aio_write_zeroes(image, offset, len as usize, completion, flags, 0)
         })
     }
@@ -286,9 +334,12 @@ impl Image {
         self.check_long_range(offset, len).map_err(|error| error.errno)?;
         let flags = if thick { sys::RBD_WRITE_ZEROES_FLAG_THICK_PROVISION } else { 0 };
         // SAFETY: live handle, a range inside the image.
-        self.submit_awaited(&|image, completion| unsafe {
-            sys::rbd_aio_write_zeroes(image, offset, len as usize, completion, flags, 0)
-        })
+        self.submit_awaited(
+            offset..offset + len,
+            Box::new(move |image, completion| unsafe {
+                sys::rbd_aio_write_zeroes(image, offset, len as usize, completion, flags, 0)
+            }),
+        )
     }
 
     /// Copies the object at `offset` up from the parent if it is missing, in one request that changes no data. librbd does
@@ -306,45 +357,52 @@ impl Image {
         self.check_range(offset, 1)?;
         let byte = c"\x01".as_ptr();
         // SAFETY: live handle, a static buffer, and an offset inside the image. The pointer for a mismatch may be null.
-        let compared = self.submit_awaited(&|image, completion| unsafe {
-            sys::rbd_aio_compare_and_write(image, offset, 1, byte, byte, completion, std::ptr::null_mut(), 0)
-                as i32
-        })?;
+        let compared = self.submit_awaited(
+            offset..offset + 1,
+            Box::new(move |image, completion| unsafe {
+                sys::rbd_aio_compare_and_write(
+                    image,
+                    offset,
+                    1,
+                    byte,
+                    byte,
+                    completion,
+                    std::ptr::null_mut(),
+                    0,
+                ) as i32
+            }),
+        )?;
         Ok(async { compared.await.or_else(|errno| if errno == Errno::EILSEQ { Ok(()) } else { Err(errno) }) })
     }
 
     fn submit_awaited(
         &self,
-        call: &dyn Fn(sys::rbd_image_t, sys::rbd_completion_t) -> i32,
+        range: Range<u64>,
+        call: Box<dyn FnOnce(sys::rbd_image_t, sys::rbd_completion_t) -> i32>,
     ) -> Result<impl Future<Output = Result<(), Errno>> + Send + use<>, Errno> {
-        let request = self.submit_with_buffer(Vec::new(), call)?;
-        Ok(async { request.await.map(drop) })
+        let (sender, receiver) = oneshot::channel();
+        let awaited = Awaited { sender, buffer: Vec::new(), image: self.clone(), change: Some(range) };
+        match self.holding_watch() {
+            Some(watch) => defer(watch, move || {
+                if let Err((awaited, errno)) = awaited.start(call) {
+                    let _ = awaited.sender.send(Err(errno));
+                }
+            }),
+            None => awaited.start(call).map_err(|(_, errno)| errno)?,
+        }
+        Ok(async { receiver.await.unwrap_or(Err(Errno::ECANCELED)).map(drop) })
     }
 
-    /// Keeps `buffer` alive until the operation completes, and returns the part that librbd has filled.
+    /// Keeps `buffer` alive until the read completes, and returns the part that librbd has filled.
     pub(crate) fn submit_with_buffer(
         &self,
         buffer: Vec<u8>,
         call: &dyn Fn(sys::rbd_image_t, sys::rbd_completion_t) -> i32,
     ) -> Result<impl Future<Output = Result<Vec<u8>, Errno>> + Send + use<>, Errno> {
         let (sender, receiver) = oneshot::channel();
-        let awaited = Box::into_raw(Box::new(Awaited { sender, buffer, image: self.clone() }));
-        let mut completion: sys::rbd_completion_t = std::ptr::null_mut();
-        // SAFETY: the callback runs once and takes ownership of `awaited`, unless librbd rejects the operation.
-        unsafe {
-            let mut rc =
-                sys::rbd_aio_create_completion(awaited.cast(), Some(complete_awaited), &mut completion);
-            if rc == 0 {
-                rc = call(self.inner.raw(), completion);
-                if rc != 0 {
-                    sys::rbd_aio_release(completion);
-                }
-            }
-            if rc != 0 {
-                drop(Box::from_raw(awaited));
-                return Err(Errno::from_raw(rc));
-            }
-        }
+        Awaited { sender, buffer, image: self.clone(), change: None }
+            .start(call)
+            .map_err(|(_, errno)| errno)?;
         Ok(async { receiver.await.unwrap_or(Err(Errno::ECANCELED)) })
     }
 
@@ -376,7 +434,7 @@ impl Image {
         }
         let op = Op::new(queue, token, Some(self.inner.clone()), buffers, 0);
         // SAFETY: the operation owns the pattern until it completes; the range is inside the image.
-        self.submit(op, observer, |image, completion| unsafe {
+        self.submit_change(op, observer, offset..offset + len, move |image, completion| unsafe {
             sys::rbd_aio_writesame(image, offset, len as usize, data.cast(), data_len, completion, 0)
         })
     }
@@ -396,12 +454,48 @@ impl Image {
         errno.map_err(|errno| SubmitError { errno, buffers: OpBuffers::None })
     }
 
+    /// Returns the header watch if it holds new changes.
+    #[inline]
+    fn holding_watch(&self) -> Option<&Arc<HeaderWatch>> {
+        self.inner.header_watch.get().filter(|watch| watch.hold.is_active())
+    }
+
+    fn submit_change(
+        &self,
+        op: Box<Op>,
+        observer: Option<Box<dyn Observer>>,
+        range: Range<u64>,
+        call: impl FnOnce(sys::rbd_image_t, sys::rbd_completion_t) -> i32 + 'static,
+    ) -> Result<(), SubmitError> {
+        let mut observer = observer.unwrap_or_else(|| observed(|_| ()));
+        observer.set_change(Arc::as_ptr(&self.inner), range);
+        let Some(watch) = self.holding_watch() else { return self.submit(op, Some(observer), call) };
+        let image = self.clone();
+        defer(watch, move || {
+            if let Err((op, rc)) = image.start(op, Some(observer), call) {
+                op.end(rc as isize);
+            }
+        });
+        Ok(())
+    }
+
     fn submit(
+        &self,
+        op: Box<Op>,
+        observer: Option<Box<dyn Observer>>,
+        call: impl FnOnce(sys::rbd_image_t, sys::rbd_completion_t) -> i32,
+    ) -> Result<(), SubmitError> {
+        self.start(op, observer, call)
+            .map_err(|(op, rc)| SubmitError { errno: Errno::from_raw(rc), buffers: op.into_buffers() })
+    }
+
+    /// Passes an operation to librbd. If librbd rejects it, returns it with the return code.
+    fn start(
         &self,
         op: Box<Op>,
         mut observer: Option<Box<dyn Observer>>,
         call: impl FnOnce(sys::rbd_image_t, sys::rbd_completion_t) -> i32,
-    ) -> Result<(), SubmitError> {
+    ) -> Result<(), (Box<Op>, i32)> {
         let op = Box::into_raw(op);
         let callback = observer.as_mut().map_or(complete as Callback, |observer| observer.attach(op));
         let observer = observer.map(Box::into_raw);
@@ -422,8 +516,62 @@ impl Image {
         // SAFETY: librbd will not call back, so we still own `op` and `observer`.
         let (op, _observer) =
             unsafe { (Box::from_raw(op), observer.map(|observer| Box::from_raw(observer))) };
-        Err(SubmitError { errno: Errno::from_raw(rc), buffers: op.into_buffers() })
+        Err((op, rc))
     }
+}
+
+impl Awaited {
+    /// Passes the operation to librbd. If librbd rejects it, returns it with the error.
+    fn start(
+        self,
+        call: impl FnOnce(sys::rbd_image_t, sys::rbd_completion_t) -> i32,
+    ) -> Result<(), (Box<Self>, Errno)> {
+        // The operation can complete and drop its reference before `call` returns.
+        let image = self.image.clone();
+        let awaited = Box::into_raw(Box::new(self));
+        let mut completion: sys::rbd_completion_t = std::ptr::null_mut();
+        // SAFETY: the callback runs once and takes ownership of `awaited`, unless librbd rejects the operation.
+        unsafe {
+            let mut rc =
+                sys::rbd_aio_create_completion(awaited.cast(), Some(complete_awaited), &mut completion);
+            if rc == 0 {
+                rc = call(image.inner.raw(), completion);
+                if rc != 0 {
+                    sys::rbd_aio_release(completion);
+                }
+            }
+            if rc == 0 { Ok(()) } else { Err((Box::from_raw(awaited), Errno::from_raw(rc))) }
+        }
+    }
+}
+
+#[cold]
+fn defer(watch: &HeaderWatch, submit: impl FnOnce() + 'static) {
+    let held = Held(submit);
+    watch.hold.defer(Box::new(move || held.run()));
+}
+
+/// Returns the header watch of `image` if a completed change must be [checked](check_then).
+#[inline]
+fn checking_watch(image: &Inner) -> Option<&Arc<HeaderWatch>> {
+    image.header_watch.get().filter(|watch| watch.rebuilds.may_be_running())
+}
+
+/// Checks a change in the stored object map, and then passes its result to `complete`. A failed change is checked too,
+/// because it may have created an object.
+#[cold]
+fn check_then(
+    watch: Arc<HeaderWatch>,
+    range: Range<u64>,
+    result: isize,
+    complete: impl FnOnce(isize) + Send + 'static,
+) {
+    let preparation = watch.rebuilds.prepare_check();
+    watch.runtime.clone().spawn(async move {
+        let checked = watch.rebuilds.check(range).await;
+        drop(preparation);
+        complete(checked.map_or_else(|error| -(error.errno().raw() as isize), |()| result));
+    });
 }
 
 /// Completion callback, called on a librbd thread once per submitted operation. Does not panic; a panic would abort the
@@ -444,9 +592,21 @@ extern "C" fn complete_observed<F: FnOnce(Result<(), Errno>)>(
     arg: *mut c_void,
 ) {
     // SAFETY: `arg` is the box that was leaked for this completion, and `attach` chose this callback for its type.
-    let Observed { op, observer } = *unsafe { Box::from_raw(arg.cast::<Observed<F>>()) };
+    let Observed { op, observer, change } = *unsafe { Box::from_raw(arg.cast::<Observed<F>>()) };
     // SAFETY: `completion` is live during its callback.
-    observer(to_result(unsafe { sys::rbd_aio_get_return_value(completion) }));
+    let result = unsafe { sys::rbd_aio_get_return_value(completion) };
+    observer(to_result(result));
+    if let Some((image, range)) = change
+        // SAFETY: `op` keeps the image alive.
+        && let Some(watch) = checking_watch(unsafe { &*image }).cloned()
+    {
+        // SAFETY: `completion` is released exactly once, here. librbd is done with the operation that was leaked for it.
+        let op = unsafe {
+            sys::rbd_aio_release(completion);
+            Box::from_raw(op)
+        };
+        return check_then(watch, range, result, move |result| op.end(result));
+    }
     complete(completion, op.cast());
 }
 
@@ -475,14 +635,21 @@ extern "C" fn complete_inspected<F: FnOnce(FinishedRead)>(
 extern "C" fn complete_awaited(completion: sys::rbd_completion_t, arg: *mut c_void) {
     // SAFETY: `completion` is live during its callback, and is released exactly once, here. `arg` is the box that was
     // leaked for it.
-    let (result, Awaited { sender, mut buffer, image }) = unsafe {
+    let (result, Awaited { sender, mut buffer, image, change }) = unsafe {
         let result = sys::rbd_aio_get_return_value(completion);
         sys::rbd_aio_release(completion);
         (result, *Box::from_raw(arg.cast::<Awaited>()))
     };
-    buffer.truncate(result.unsigned_abs());
-    let _ = sender.send(to_result(result).map(|()| buffer));
-    drop(image);
+    let check = change.and_then(|range| Some((checking_watch(&image.inner)?.clone(), range)));
+    let complete = move |result: isize| {
+        buffer.truncate(result.unsigned_abs());
+        let _ = sender.send(to_result(result).map(|()| buffer));
+        drop(image);
+    };
+    match check {
+        Some((watch, range)) => check_then(watch, range, result, complete),
+        None => complete(result),
+    }
 }
 
 fn to_result(returned: isize) -> Result<(), Errno> {

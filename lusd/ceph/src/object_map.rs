@@ -1,5 +1,6 @@
 //! Reads and updates the stored object map of an image.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 
 use crate::{Errno, Error, Pool, ReadOp, Result, WriteOp};
@@ -21,6 +22,17 @@ const OBJECT_EXISTS: u8 = 1;
 /// The state of an object that exists and has not changed since the last snapshot.
 const OBJECT_EXISTS_CLEAN: u8 = 3;
 
+/// Returns the name of the object map of an image, or of one of its snapshots.
+pub(crate) fn map_name(image_id: &str, snapshot_id: Option<u64>) -> String {
+    let suffix = snapshot_id.map(|id| format!(".{id:016x}")).unwrap_or_default();
+    format!("rbd_object_map.{image_id}{suffix}")
+}
+
+/// Returns whether an object with this state exists according to the map.
+pub(crate) fn is_listed(state: u8) -> bool {
+    matches!(state, OBJECT_EXISTS | OBJECT_EXISTS_CLEAN)
+}
+
 /// Returns the numbers of the objects that `states` marks as existing. `states` starts at object number `first`.
 pub(crate) fn listed(states: &[u8], first: u64) -> impl Iterator<Item = u64> {
     // OBJECT_EXISTS is 1 and OBJECT_EXISTS_CLEAN is 3.
@@ -37,7 +49,7 @@ fn mark_changed(start: u64, end: u64, current: u8) -> WriteOp {
 
 impl Pool {
     /// The number of states in the object map `map`, or 0 if that does not exist.
-    async fn object_map_len(&self, map: &str) -> Result<u64> {
+    pub(crate) async fn object_map_len(&self, map: &str) -> Result<u64> {
         let header = match self.read(map, ReadOp::new().read(0, MAP_HEADER_BYTES as usize)).await {
             Err(error) if error.is_not_found() => return Ok(0),
             reply => reply?.data,
@@ -48,13 +60,57 @@ impl Pool {
             .ok_or_else(|| Error::Malformed { object: map.to_owned(), what: "object map" })
     }
 
+    /// Reads one state for each of these objects. Those beyond the end of the map get arbitrary states or none.
+    pub(crate) async fn states(&self, map: &str, objects: Range<u64>) -> Result<Vec<u8>> {
+        let bytes = objects.start / STATES_PER_BYTE..objects.end.div_ceil(STATES_PER_BYTE);
+        let read = ReadOp::new().read(MAP_HEADER_BYTES + bytes.start, (bytes.end - bytes.start) as usize);
+        let data = match self.read_after_writes(map, read).await {
+            Err(error) if error.is_not_found() => return Ok(Vec::new()),
+            reply => reply?.data,
+        };
+        let states = data.iter().flat_map(|byte| [6, 4, 2, 0].map(|shift| (byte >> shift) & 3));
+        let skipped = objects.start % STATES_PER_BYTE;
+        Ok(states.skip(skipped as usize).take((objects.end - objects.start) as usize).collect())
+    }
+
+    /// Returns those of `objects` that the map does not mark as changed, each with its state.
+    pub(crate) async fn unchanged_objects(&self, map: &str, objects: Range<u64>) -> Result<Vec<(u64, u8)>> {
+        let states = self.states(map, objects.clone()).await?;
+        Ok(objects.zip(states).filter(|(_, state)| *state != OBJECT_EXISTS).collect())
+    }
+
+    /// Marks each object as changed if it still has the given state. The numbers must ascend.
+    pub(crate) async fn mark_each_changed(&self, map: &str, objects: &[(u64, u8)]) -> Result<()> {
+        for run in objects.chunk_by(|one, next| *next == (one.0 + 1, one.1)) {
+            let (first, state) = run[0];
+            let end = first + run.len() as u64;
+            // A run can cross the end of the map, which the OSD refuses as a whole.
+            let end = if run.len() > 1 { end.min(self.object_map_len(map).await?) } else { end };
+            self.update_map(map, mark_changed(first, end, state)).await?;
+        }
+        Ok(())
+    }
+
+    /// Marks those of `objects` as changed that the map calls unchanged since the last snapshot.
+    pub(crate) async fn mark_clean_objects_changed(&self, map: &str, objects: &BTreeSet<u64>) -> Result<()> {
+        let (objects, step) = (Vec::from_iter(objects.iter().copied()), MAP_CHUNK * STATES_PER_BYTE);
+        for chunk in objects.chunk_by(|one, next| one / step == next / step) {
+            let mut clean = self.unchanged_objects(map, chunk[0]..chunk[chunk.len() - 1] + 1).await?;
+            clean.retain(|(number, state)| {
+                *state == OBJECT_EXISTS_CLEAN && chunk.binary_search(number).is_ok()
+            });
+            self.mark_each_changed(map, &clean).await?;
+        }
+        Ok(())
+    }
+
     /// Marks all existing objects of an image as changed since its last snapshot, so that fast-diff reports them. The
     /// caller must hold the exclusive lock, and close the image afterwards: librbd's copy of the map is not updated.
     ///
     /// # Errors
     /// Any RADOS error; [`Error::Malformed`] for an unknown encoding.
     pub async fn mark_objects_changed(&self, image_id: &str) -> Result<()> {
-        let map = format!("rbd_object_map.{image_id}");
+        let map = map_name(image_id, None);
         let (objects, step) = (self.object_map_len(&map).await?, MAP_CHUNK * STATES_PER_BYTE);
         for start in (0..objects).step_by(step as usize) {
             self.write(&map, mark_changed(start, objects.min(start + step), OBJECT_EXISTS_CLEAN)).await?;
@@ -65,20 +121,24 @@ impl Pool {
     /// Enters an object in the stored maps of an image and of its snapshots. Returns false if a snapshot lacks its map, as
     /// it does for a moment while it is created or removed.
     pub async fn list_in_all_maps(&self, image_id: &str, number: u64) -> Result<bool> {
-        let map = format!("rbd_object_map.{image_id}");
+        let map = map_name(image_id, None);
         // A snapshot that is not in the header after this update will copy the updated map.
         self.list_in_map(&map, number).await?;
         let mut is_complete = true;
         for snapshot in self.snapshot_entries(image_id).await? {
-            let has_map = self.list_in_map(&format!("{map}.{:016x}", snapshot.id), number).await?;
+            let has_map = self.list_in_map(&map_name(image_id, Some(snapshot.id)), number).await?;
             is_complete &= has_map || !snapshot.has_valid_object_map;
         }
         Ok(is_complete)
     }
 
-    /// Returns false if the map does not exist.
     async fn list_in_map(&self, map: &str, number: u64) -> Result<bool> {
-        match self.write(map, mark_changed(number, number + 1, OBJECT_NONEXISTENT)).await {
+        self.update_map(map, mark_changed(number, number + 1, OBJECT_NONEXISTENT)).await
+    }
+
+    /// Returns false if the map does not exist.
+    async fn update_map(&self, map: &str, update: WriteOp) -> Result<bool> {
+        match self.write(map, update).await {
             Err(error) if error.is_not_found() => Ok(false),
             // The map ends before the object, or is corrupt. librbd does not use a corrupt map.
             Err(error) if matches!(error.errno(), Errno::ERANGE | Errno::EINVAL) => Ok(true),
@@ -92,10 +152,7 @@ impl Pool {
     /// Any RADOS error; [`Error::Malformed`] for an unknown encoding.
     pub async fn snapshot_lists_objects(&self, image_id: &str, snapshot_id: u64) -> Result<bool> {
         let mut lists_any = false;
-        self.scan_map(&format!("rbd_object_map.{image_id}.{snapshot_id:016x}"), u64::MAX, |_| {
-            lists_any = true
-        })
-        .await?;
+        self.scan_map(&map_name(image_id, Some(snapshot_id)), u64::MAX, |_| lists_any = true).await?;
         Ok(lists_any)
     }
 
@@ -105,8 +162,8 @@ impl Pool {
     /// # Errors
     /// Any RADOS error; [`Error::Malformed`] for an unknown encoding.
     pub async fn extend_snapshot_map(&self, image_id: &str, snapshot_id: u64, or_all: bool) -> Result<()> {
-        let head = format!("rbd_object_map.{image_id}");
-        let map = format!("{head}.{snapshot_id:016x}");
+        let head = map_name(image_id, None);
+        let map = map_name(image_id, Some(snapshot_id));
         let (objects, step) = (self.object_map_len(&map).await?, MAP_CHUNK * STATES_PER_BYTE);
         let (common, mut runs) = (objects.min(self.object_map_len(&head).await?), Vec::<Range<u64>>::new());
         for first in (0..common).step_by(step as usize) {
@@ -137,7 +194,7 @@ impl Pool {
     /// # Errors
     /// Any RADOS error; [`Error::Malformed`] for an unknown encoding.
     pub async fn scan_object_map(&self, image_id: &str, objects: u64, found: impl FnMut(u64)) -> Result<()> {
-        self.scan_map(&format!("rbd_object_map.{image_id}"), objects, found).await
+        self.scan_map(&map_name(image_id, None), objects, found).await
     }
 
     async fn scan_map(&self, map: &str, objects: u64, mut found: impl FnMut(u64)) -> Result<()> {

@@ -172,8 +172,17 @@ impl Pool {
     /// The error of a failed step (see [`ReadOp`]), such as ENOENT for a missing object; any RADOS error;
     /// [`Error::Malformed`] for keys that are not UTF-8.
     pub async fn read(&self, oid: &str, op: ReadOp) -> Result<ReadReply> {
+        self.read_with(oid, op, 0).await
+    }
+
+    /// Like [`read`](Self::read), but never overtakes this client's earlier writes, as it could during a recovery or a scrub.
+    pub(crate) async fn read_after_writes(&self, oid: &str, op: ReadOp) -> Result<ReadReply> {
+        self.read_with(oid, op, sys::LIBRADOS_OPERATION_ORDER_READS_WRITES).await
+    }
+
+    async fn read_with(&self, oid: &str, op: ReadOp, flags: std::ffi::c_int) -> Result<ReadReply> {
         let _pending = crate::pending::Pending::begin("rados_read_op_operate");
-        let receiver = self.start_read(oid, op)?;
+        let receiver = self.start_read(oid, op, flags)?;
         let done = receiver.await.map_err(|_| Error::Shutdown { op: "rados_read_op_operate" })?;
         self.inner.cluster.inner.count_reply(done.rc);
         check("rados_read_op_operate", oid, done.rc)?;
@@ -184,13 +193,14 @@ impl Pool {
         &self,
         oid: &str,
         op: ReadOp,
+        flags: std::ffi::c_int,
     ) -> Result<tokio::sync::oneshot::Receiver<aio::Done<RawRead>>> {
         let raw = RawRead::build(self.inner.clone(), oid, &op)?;
         let (op, io, oid_ptr) = (raw.op, self.inner.io, raw.oid.as_ptr());
         aio::start(raw, |completion| {
             // SAFETY: the state keeps the operation, ioctx, name and heap-allocated result slots alive until
             // completion.
-            unsafe { sys::rados_aio_read_op_operate(op, io, completion, oid_ptr, 0) }
+            unsafe { sys::rados_aio_read_op_operate(op, io, completion, oid_ptr, flags) }
         })
         .map_err(|rc| Error::Os {
             op: "rados_read_op_operate",

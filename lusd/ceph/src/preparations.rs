@@ -54,7 +54,7 @@ impl Preparations {
     }
 
     /// Blocks until the preparations that are open now have ended. Returns false if that takes longer than `timeout`.
-    fn wait(&self, timeout: Duration) -> bool {
+    pub(crate) fn wait(&self, timeout: Duration) -> bool {
         let numbers = self.numbers();
         let first_later = numbers.next;
         let is_open = |numbers: &mut Numbers| numbers.open.first().is_some_and(|first| *first < first_later);

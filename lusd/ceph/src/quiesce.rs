@@ -2,28 +2,38 @@
 //!
 //! librbd blocks writes for a snapshot below its QoS throttle (`rbd_qos_*`), and waits only for those that have passed
 //! the throttle. The others land after the snapshot, even if their host was fenced before it. A flush does wait for
-//! them. Before each snapshot, whichever client requests it, librbd asks the image's watchers to quiesce. This module
-//! waits for the writes that are [in preparation](crate::preparations), and answers with a flush. New writes are not held,
-//! and a snapshot with `--skip-quiesce` does not wait.
+//! them. Before each snapshot, whichever client requests it, librbd asks the header's watchers to quiesce. This module
+//! waits for the writes that are [in preparation](crate::preparations), [holds](crate::write_hold) new ones, and answers
+//! after a flush. A snapshot with `--skip-quiesce` does not wait.
+//!
+//! The [header watch](crate::header_watch) delivers the notifications. With `rbd_quiesce_watch`, librbd would abort the
+//! process at the end of a quiesce that began between the open and that call (`QuiesceWatchers::notify`).
 
+use std::collections::HashMap;
 use std::ffi::{c_int, c_void};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak, mpsc};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use lusd_ceph_sys as sys;
+use parking_lot::{Condvar, Mutex};
 
-use crate::error::check;
+use crate::header_watch::HeaderWatch;
 use crate::image::Inner;
-use crate::{Image, Result, reaper};
+use crate::notification::{RequestId, response};
+use crate::{Image, Notify, reaper};
 
 /// How long a snapshot waits for earlier writes before it fails with EBUSY. Hosts time their commands out after
 /// the same time. librbd itself gives up after 50 s.
 const SNAPSHOT_FLUSH_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// An unquiesce that comes this long after the quiesce may stem from librbd's timer of 10 s, while the snapshot is still
-/// being created.
-const UNQUIESCE_TIMER: Duration = Duration::from_secs(9);
-
+/// How long new writes are held unless the header changes. A throttle or another client's dead watch can delay a snapshot
+/// for much longer, while librbd accepts writes.
+const HOLD_TIMEOUT: Duration = Duration::from_millis(2500);
+/// How long after the quiesce its end may come. A requester that has died sends none.
+const UNQUIESCE_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long held writes wait for the announcement after a snapshot. It is librbd's timeout for notifications.
+const ANNOUNCEMENT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a snapshot waits for the receiver of its [`SnapshotNotice`].
 const NOTICE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -32,67 +42,63 @@ pub struct SnapshotNotice {
     _until_dropped: mpsc::SyncSender<()>,
 }
 
-/// The argument of the callbacks. It must outlive `rbd_close`.
-///
-/// The watch is never unregistered. `rbd_quiesce_unwatch` hangs if it is called during a quiesce, because it waits for
-/// an unquiesce that librbd does not deliver without a watcher. `rbd_close` waits for a running quiesce instead.
-pub(crate) struct QuiesceWatch {
-    /// Set once the image has taken the exclusive lock. It has no writes before that, and a flush would request the lock.
-    image: OnceLock<Weak<Inner>>,
-    raw: sys::rbd_image_t,
-    handle: OnceLock<u64>,
-    /// When the last quiesce was answered.
-    quiesced: Mutex<Instant>,
+/// The state of one quiesce. Its requester repeats the notification every 5 s until all watchers have answered.
+enum Quiesce {
+    /// Has the latest notification.
+    Unanswered(Notify),
+    Answered(c_int),
+}
+
+/// The quiesces of one image.
+#[derive(Default)]
+pub(crate) struct Quiesces {
+    /// True once the image has taken the exclusive lock. It has no writes before that, and a flush would request the lock.
+    has_lock: AtomicBool,
+    running: Mutex<HashMap<RequestId, Quiesce>>,
+    ended: Condvar,
+    /// Held by the quiesce that uses the write hold.
+    turn: Mutex<()>,
     /// Whether the last quiesce has failed.
     refused: tokio::sync::watch::Sender<bool>,
     notices: Mutex<Option<tokio::sync::mpsc::Sender<SnapshotNotice>>>,
 }
 
-// SAFETY: librbd image handles are thread-safe.
-unsafe impl Send for QuiesceWatch {}
-// SAFETY: as above.
-unsafe impl Sync for QuiesceWatch {}
-
-impl QuiesceWatch {
-    /// Registers the watch. Call this directly after `rbd_open`: librbd aborts the process at the end of a quiesce that
-    /// began before the image had a watcher (`QuiesceWatchers::notify`). Its API allows no earlier registration, so a
-    /// quiesce that arrives just as the open completes still has that effect.
-    pub(crate) fn register(inner: &mut Inner) -> Result<()> {
-        let watch = Arc::new(Self {
-            image: OnceLock::new(),
-            raw: inner.raw(),
-            handle: OnceLock::new(),
-            quiesced: Mutex::new(Instant::now()),
-            refused: tokio::sync::watch::Sender::new(false),
-            notices: Mutex::new(None),
-        });
-        inner.quiesce_watch = Some(watch.clone());
-        let (arg, mut handle) = (Arc::as_ptr(&watch).cast_mut().cast(), 0);
-        // SAFETY: the handle is live, the callbacks match the type behind `arg`, and the image keeps `arg` alive until it
-        // is closed.
-        let rc = unsafe {
-            sys::rbd_quiesce_watch(inner.raw(), Some(on_quiesce), Some(on_unquiesce), arg, &mut handle)
-        };
-        watch.handle.get_or_init(|| handle);
-        check("rbd_quiesce_watch", inner.name(), rc).map(drop)
+impl Quiesces {
+    /// Makes later snapshots wait for the writes of the image, which has taken the exclusive lock explicitly.
+    pub(crate) fn enable_flush(&self) {
+        self.has_lock.store(true, Ordering::Release);
     }
 
-    /// Makes later snapshots wait for the writes of `inner`, which has taken the exclusive lock explicitly.
-    pub(crate) fn enable_flush(&self, inner: &Arc<Inner>) {
-        self.image.get_or_init(|| Arc::downgrade(inner));
+    /// Stops waiting for the ends of the quiesces, because the watch would not see them.
+    pub(crate) fn abandon_all(&self) {
+        self.running.lock().clear();
+        self.ended.notify_all();
     }
 
     /// Sends a notice. The returned channel closes when the notice has been dropped, or at once if nobody takes it.
     fn announce(&self) -> mpsc::Receiver<()> {
         let (sender, dropped) = mpsc::sync_channel(1);
-        if let Some(notices) = &*self.notices.lock().unwrap_or_else(PoisonError::into_inner) {
+        if let Some(notices) = &*self.notices.lock() {
             let _ = notices.try_send(SnapshotNotice { _until_dropped: sender });
         }
         dropped
     }
 
-    fn locked_image(&self) -> Option<Arc<Inner>> {
-        self.image.get()?.upgrade()
+    fn answer(&self, id: RequestId, result: c_int) {
+        self.refused.send_replace(result != 0);
+        let known =
+            self.running.lock().get_mut(&id).map(|it| std::mem::replace(it, Quiesce::Answered(result)));
+        if let Some(Quiesce::Unanswered(notify)) = known {
+            // After an error the requester asks again.
+            let _ = notify.ack(&response(result));
+        }
+    }
+
+    /// Blocks until a quiesce has ended. Returns false if that takes longer than `timeout`.
+    fn wait_for_end(&self, id: RequestId, timeout: Duration) -> bool {
+        let mut running = self.running.lock();
+        self.ended.wait_while_for(&mut running, |running| running.contains_key(&id), timeout);
+        !running.contains_key(&id)
     }
 }
 
@@ -100,63 +106,95 @@ impl Image {
     /// Tells after each snapshot, whichever client has requested it, whether this handle has refused it. `None` unless it comes
     /// from [`Image::open_with_pool_options`].
     pub fn snapshot_refusals(&self) -> Option<tokio::sync::watch::Receiver<bool>> {
-        Some(self.inner.quiesce_watch.as_ref()?.refused.subscribe())
+        Some(self.inner.header_watch.get()?.quiesces.refused.subscribe())
     }
 
     /// Announces each later snapshot, whichever client requests it, and closes the receiver of an earlier call. The channel
     /// is closed unless the handle comes from [`Image::open_with_pool_options`].
     pub fn snapshot_notices(&self) -> tokio::sync::mpsc::Receiver<SnapshotNotice> {
         let (sender, notices) = tokio::sync::mpsc::channel(1);
-        if let Some(watch) = &self.inner.quiesce_watch {
-            *watch.notices.lock().unwrap_or_else(PoisonError::into_inner) = Some(sender);
+        if let Some(watch) = self.inner.header_watch.get() {
+            *watch.quiesces.notices.lock() = Some(sender);
         }
         notices
     }
 }
 
-/// Runs on a librbd thread, so it must not block.
-extern "C" fn on_quiesce(arg: *mut c_void) {
-    // SAFETY: `arg` comes from an `Arc` that lives until `rbd_close` has returned, which waits for this quiesce.
-    let watch = unsafe {
-        Arc::increment_strong_count(arg.cast::<QuiesceWatch>());
-        Arc::from_raw(arg.cast::<QuiesceWatch>())
-    };
-    reaper::run(move || {
+impl HeaderWatch {
+    /// Runs on a librados thread, so it must not block.
+    pub(crate) fn quiesce(self: Arc<Self>, id: RequestId, notify: Notify) {
         // Each operation in flight holds the image, so one that is being closed has none.
-        let image = watch.locked_image();
-        let result = image.as_ref().map_or(0, |image| {
+        let Some(image) = self.image.upgrade().filter(|_| self.quiesces.has_lock.load(Ordering::Acquire))
+        else {
+            self.quiesces.refused.send_replace(false);
+            return;
+        };
+        let mut running = self.quiesces.running.lock();
+        if let Some(Quiesce::Answered(result)) = running.get(&id) {
+            return drop(notify.ack(&response(*result)));
+        }
+        if running.insert(id, Quiesce::Unanswered(notify)).is_none() {
+            drop(running);
             image.note_snapshot(true);
-            let (begun, notice) = (Instant::now(), watch.announce());
-            let result = flush(image);
-            let _ = notice.recv_timeout(NOTICE_TIMEOUT.saturating_sub(begun.elapsed()));
-            result
-        });
-        *watch.quiesced.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
-        watch.refused.send_replace(result != 0);
-        // SAFETY: `rbd_close` does not return before this call, and librbd expects exactly one for each quiesce.
-        unsafe { sys::rbd_quiesce_complete(watch.raw, *watch.handle.wait(), result) };
-    });
-}
+            reaper::run(move || self.run_quiesce(id, image));
+        }
+    }
 
-/// Runs on a librbd thread. librbd skips it for a watcher whose quiesce has failed.
-extern "C" fn on_unquiesce(arg: *mut c_void) {
-    // SAFETY: `arg` lives until `rbd_close` has returned, which waits for this callback.
-    let watch = unsafe { &*arg.cast::<QuiesceWatch>() };
-    let has_ended = watch.quiesced.lock().unwrap_or_else(PoisonError::into_inner).elapsed() < UNQUIESCE_TIMER;
-    if has_ended && let Some(image) = watch.locked_image() {
-        image.note_snapshot(false);
+    /// Runs on a librados thread, so it must not block.
+    pub(crate) fn unquiesce(&self, id: RequestId) {
+        let mut running = self.quiesces.running.lock();
+        running.remove(&id);
+        if let Some(image) = self.image.upgrade().filter(|_| running.is_empty()) {
+            image.note_snapshot(false);
+        }
+        self.quiesces.ended.notify_all();
+    }
+
+    /// Answers a quiesce, and blocks until the snapshot has ended.
+    fn run_quiesce(&self, id: RequestId, image: Arc<Inner>) {
+        let quiesces = &self.quiesces;
+        let _turn = quiesces.turn.lock();
+        let (begun, notice) = (Instant::now(), quiesces.announce());
+        let is_prepared = image.unsubmitted.wait(SNAPSHOT_FLUSH_TIMEOUT);
+        let held = Instant::now();
+        let result = if is_prepared { self.hold_and_flush(&image, begun) } else { refuse(&image) };
+        drop(image);
+        let _ = notice.recv_timeout(NOTICE_TIMEOUT.saturating_sub(begun.elapsed()));
+        quiesces.answer(id, result);
+        if !quiesces.wait_for_end(id, HOLD_TIMEOUT.saturating_sub(held.elapsed())) {
+            self.hold.relax();
+            quiesces.wait_for_end(id, UNQUIESCE_TIMEOUT);
+            quiesces.running.lock().remove(&id);
+        }
+        // librbd announces a snapshot only after its end, and only if it has succeeded.
+        let announce = || {
+            let (pool, header) = (self.pool.clone(), Image::header_object_of(&self.image_id));
+            self.runtime.spawn(async move { pool.notify(&header, Bytes::new(), Duration::ZERO).await });
+        };
+        self.hold.end(announce, ANNOUNCEMENT_TIMEOUT);
+    }
+
+    /// Waits for the writes that have been submitted, and returns the result of the quiesce.
+    fn hold_and_flush(&self, image: &Arc<Inner>, begun: Instant) -> c_int {
+        let remaining = || SNAPSHOT_FLUSH_TIMEOUT.saturating_sub(begun.elapsed());
+        self.hold.begin();
+        let flushed = match start_flush(image) {
+            Ok(flushed) => flushed,
+            Err(rc) => return rc,
+        };
+        let is_flushed = flushed.recv_timeout(HOLD_TIMEOUT.min(remaining())).is_ok() || {
+            self.hold.relax();
+            flushed.recv_timeout(remaining()).is_ok()
+        };
+        if is_flushed && self.rebuilds.wait_for_checks(remaining()) { 0 } else { refuse(image) }
     }
 }
 
 /// The argument of [`on_flushed`]. It keeps the image open while the flush is in flight.
 type Flush = (mpsc::SyncSender<()>, Arc<Inner>);
 
-/// Waits for the writes that have been submitted, and returns the result of the quiesce.
-fn flush(image: &Arc<Inner>) -> c_int {
-    let begun = Instant::now();
-    if !image.unsubmitted.wait(SNAPSHOT_FLUSH_TIMEOUT) {
-        return refuse(image);
-    }
+/// Submits a flush. The returned channel gets a message at its end.
+fn start_flush(image: &Arc<Inner>) -> Result<mpsc::Receiver<()>, c_int> {
     let (sender, flushed) = mpsc::sync_channel(1);
     let arg = Box::into_raw(Box::<Flush>::new((sender, image.clone())));
     let mut completion: sys::rbd_completion_t = std::ptr::null_mut();
@@ -172,12 +210,10 @@ fn flush(image: &Arc<Inner>) -> c_int {
         }
         if rc != 0 {
             drop(Box::from_raw(arg));
-            return rc;
+            return Err(rc);
         }
     }
-    flushed
-        .recv_timeout(SNAPSHOT_FLUSH_TIMEOUT.saturating_sub(begun.elapsed()))
-        .map_or_else(|_| refuse(image), |()| 0)
+    Ok(flushed)
 }
 
 fn refuse(image: &Inner) -> c_int {

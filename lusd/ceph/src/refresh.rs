@@ -1,8 +1,8 @@
 //! Makes librbd read an image's header again after a change that it was not notified of.
 //!
 //! librbd learns of changes only from notifications, and does not read the header again when it acquires the exclusive
-//! lock. It misses a change in two cases: an open reads the header before it registers its watch, and a client that is
-//! fenced cannot announce its last change. The handle then keeps the old size, and its writes go into a snapshot that it
+//! lock. An open reads the header before it registers its watch, a fenced client cannot announce its last change, and a
+//! notification can time out. The handle then keeps the old size, and its writes go into a snapshot that it
 //! does not know.
 
 use std::time::Duration;
@@ -24,16 +24,18 @@ impl Pool {
 }
 
 impl Image {
-    /// Makes a writable handle read the header again, unless the header still has `version`. The comparison takes one
-    /// round trip to the OSD, and a refresh takes seven.
+    /// Makes a writable handle read the header again, unless the header still has this
+    /// [fingerprint](crate::ImageHeader::fingerprint). Returns the fingerprint for the next call. The comparison takes
+    /// one round trip to the OSD, and a refresh takes seven.
     ///
     /// # Errors
     /// EAGAIN if the handle's watch does not answer; any error from librados or librbd.
-    pub async fn refresh_if_changed(&self, version: u64) -> Result<()> {
-        if self.header_pool()?.header_version(self.id()).await == Some(version) {
-            return Ok(());
+    pub async fn refresh_if_changed(&self, fingerprint: u64) -> Result<u64> {
+        let current = self.header_pool()?.image_header(self.id(), &[]).await?.fingerprint;
+        if current != fingerprint {
+            self.refresh().await?;
         }
-        self.refresh().await
+        Ok(current)
     }
 
     /// Makes a writable handle read the header again. librbd has no call for that, but it takes an empty notification for
@@ -43,7 +45,8 @@ impl Image {
         let client = pool.cluster().instance_id();
         for timeout in NOTIFY_TIMEOUTS {
             let reply = pool.notify(&object, Bytes::new(), timeout).await?;
-            if reply.acks.iter().any(|ack| ack.watcher.client == client) {
+            // The acknowledgement of the header watch has a payload.
+            if reply.acks.iter().any(|ack| ack.watcher.client == client && ack.payload.is_empty()) {
                 return self.call("rbd_get_size", |inner| inner.update_size()).await;
             }
         }

@@ -28,10 +28,27 @@ pub fn snapshots_exclude_blocked_writes() -> bool {
     *IS_FIXED
 }
 
-fn has_context_fix(release: &str) -> bool {
-    let numbers: Vec<u32> = release.split(['.', '-', '+']).map_while(|part| part.parse().ok()).collect();
+/// Returns whether a flatten skips an object that the object map lists, although its copy-up was interrupted
+/// (<https://tracker.ceph.com/issues/68998>). An unknown release counts as old.
+pub fn flatten_skips_listed_objects() -> bool {
+    static IS_FIXED: LazyLock<bool> = LazyLock::new(|| release().is_some_and(|text| has_flatten_fix(&text)));
+    !*IS_FIXED
+}
+
+fn numbers(release: &str) -> Vec<u32> {
+    release.split(['.', '-', '+']).map_while(|part| part.parse().ok()).collect()
+}
+
+fn has_flatten_fix(release: &str) -> bool {
     matches!(
-        numbers.as_slice(),
+        numbers(release).as_slice(),
+        [18, 2, 5..=u32::MAX, ..] | [19, 2, 2..=u32::MAX, ..] | [20..=u32::MAX, 2, _, ..]
+    )
+}
+
+fn has_context_fix(release: &str) -> bool {
+    matches!(
+        numbers(release).as_slice(),
         [16, 2, 14..=u32::MAX, ..] | [17, 2, 7..=u32::MAX, ..] | [18..=u32::MAX, 2, _, ..]
     )
 }
@@ -39,6 +56,12 @@ fn has_context_fix(release: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_stable_releases_with_the_fix_flatten_listed_objects() {
+        assert!(["18.2.5", "19.2.2", "20.2.0"].into_iter().all(has_flatten_fix));
+        assert!(!["16.2.15", "17.2.9", "18.2.4", "19.2.0", "20.0.0", ""].into_iter().any(has_flatten_fix));
+    }
 
     #[test]
     fn only_stable_releases_with_the_fix_exclude_blocked_writes() {

@@ -58,7 +58,12 @@ pub struct Notify {
     shared: Option<Arc<Shared>>,
 }
 
+/// Takes the events of a watch on a librados thread, so it must not block.
+pub(crate) type Handler = Box<dyn Fn(WatchEvent) + Send + Sync>;
+
 struct Shared {
+    /// Replaces the queue `events`.
+    handler: Option<Handler>,
     pool: Arc<pool::Inner>,
     oid: CString,
     events: mpsc::Sender<WatchEvent>,
@@ -130,6 +135,13 @@ impl Watch {
             check("rados_unwatch2", &shared.oid.to_string_lossy(), rc).map(drop)
         })
         .await
+    }
+
+    /// Like [`close`](Self::close), for a thread that may block.
+    pub(crate) fn close_blocking(mut self) {
+        if let Some(registration) = self.registration.take() {
+            registration.unregister();
+        }
     }
 
     fn error(&self, errno: Errno) -> Error {
@@ -218,6 +230,9 @@ impl fmt::Debug for Notify {
 
 impl Shared {
     fn deliver(&self, event: WatchEvent) {
+        if let Some(handler) = &self.handler {
+            return handler(event);
+        }
         if let Err(error) = self.events.try_send(event) {
             match error.into_inner() {
                 WatchEvent::Notify(_) => {
@@ -363,12 +378,21 @@ impl Pool {
     /// # Errors
     /// ENOENT for a missing object; any other error from librados.
     pub async fn watch(&self, oid: &str, timeout: Duration) -> Result<Watch> {
+        self.watch_with(oid, timeout, None).await
+    }
+
+    pub(crate) async fn watch_with(
+        &self,
+        oid: &str,
+        timeout: Duration,
+        handler: Option<Handler>,
+    ) -> Result<Watch> {
         let pool = self.inner.clone();
         let oid = name_cstring("object name", oid)?;
         let timeout_s = u32::try_from(timeout.as_secs()).unwrap_or(u32::MAX).max(1);
         blocking_in(pool.id(), "rados_watch3", move || {
             let (sender, events) = mpsc::channel(EVENTS_MAX);
-            let shared = Arc::new(Shared { pool, oid, events: sender, lost: AtomicU64::new(0) });
+            let shared = Arc::new(Shared { handler, pool, oid, events: sender, lost: AtomicU64::new(0) });
             let arg = Arc::into_raw(shared.clone());
             let mut cookie = 0;
             // SAFETY: the ioctx is live, the name is NUL-terminated, and `arg` has the type that both callbacks expect.

@@ -55,13 +55,11 @@ mod serving;
 pub mod snapshots;
 mod standby;
 pub mod steps;
-mod succession;
 
 use attempt::{AcquireError, Held};
 pub use inspect::ServedClones;
 use standby::EarlyOpen;
 pub use standby::SuspectedDaemons;
-use succession::Succession;
 
 pub use self::pool_semaphore::PerPoolSemaphore;
 use crate::rados::{OpenImage, Rados};
@@ -246,7 +244,6 @@ impl Owner {
             holder_absent_since: None,
             held: None,
             early: None,
-            succession: Succession::Unknown,
         };
         let task = shared.rados.spawn(Box::pin(crash_context::with_lu(id, task.run().instrument(span))));
         Self { wanted, state, task }
@@ -305,8 +302,6 @@ struct Task {
     held: Option<(Timestamp, Instant)>,
     /// The image, opened in advance while the current owner is suspected to be dead.
     early: Option<EarlyOpen>,
-    /// Whether a client outside LUS may be asked for the lock.
-    succession: Succession,
 }
 
 impl Task {
@@ -333,7 +328,6 @@ impl Task {
                 if self.early.is_none() {
                     self.shared.crashes.forget(&lu.id);
                 }
-                self.succession = Succession::Unknown;
                 self.clear_health_check();
                 self.release_claim(&wanted.lu, &mut client).await;
             }
@@ -361,14 +355,7 @@ impl Task {
                     self.clear_health_check();
                     self.accept(&unit, true);
                     self.sync_geometry(&unit, &wanted.lu, &held);
-                    let addr = held.holder.addr.clone();
                     self.serve(&unit, &wanted.lu, held, &mut client).await;
-                    // A loss may have happened long before this daemon noticed it.
-                    self.succession = if self.dead == Some(addr) {
-                        Succession::Unknown
-                    } else {
-                        Succession::OwnedAt(Instant::now())
-                    };
                     unit = self.replace_if_stuck(unit, &wanted.lu).await;
                 }
                 Err(failure) => {
@@ -429,15 +416,15 @@ impl Task {
     /// After a failed attempt to acquire the LU, sets the access state that hosts see, and logs the reason if it has
     /// changed.
     fn report(&self, unit: &Unit, failure: &AcquireError) {
-        let text = failure.to_string();
+        let text = failure.describe(&self.wanted.borrow().lu);
         unit.scsi.set_access(if failure.needs_intervention() {
             AccessState::ManualInterventionRequired
         } else {
             AccessState::Transitioning
         });
-        let state = State::Waiting(text);
+        let state = State::Waiting(text.clone());
         if *self.state.borrow() != state {
-            warn!(reason = %failure, "not served");
+            warn!(reason = %text, "not served");
             self.set(state);
         }
     }
@@ -449,7 +436,8 @@ impl Task {
             self.clear_health_check();
         }
         self.raised_check = Some(code);
-        self.shared.service.health_checks.raise(code, HealthSubject::Lu(id), failure.to_string());
+        let text = failure.describe(&self.wanted.borrow().lu);
+        self.shared.service.health_checks.raise(code, HealthSubject::Lu(id), text);
     }
 
     /// Clears the LU's health check, if one is raised.
@@ -499,16 +487,8 @@ impl Task {
             drop(early);
             self.try_in_dedicated_client(unit, lu, client_watch).await
         } else {
-            attempt::run(
-                &self.shared,
-                (lu, &unit.waiters),
-                client,
-                &mut self.wanted,
-                self.served,
-                early,
-                &mut self.succession,
-            )
-            .await
+            attempt::run(&self.shared, (lu, &unit.waiters), client, &mut self.wanted, self.served, early)
+                .await
         };
         self.claimed = held.is_err();
         if let Err(failure) = &held

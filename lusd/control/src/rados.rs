@@ -22,7 +22,7 @@ use std::time::Duration;
 use lus_map::{ClientAddr, Lu};
 use lus_map_store::Boxed;
 use lusd_block::backend::Backend;
-use lusd_ceph::{Cluster, Error};
+use lusd_ceph::{Cluster, Error, OwnerNote, OwnerNotes};
 use lusd_scsi::Operation;
 use tokio::task::JoinHandle;
 
@@ -128,7 +128,7 @@ pub trait OpenImage: Send + Sync + 'static {
     /// Returns a handle to the header object, which stays usable after the image is closed.
     fn header(&self) -> Arc<dyn Header>;
 
-    /// Makes librbd re-read the header before its next operation, unless the header is unchanged since before the open.
+    /// Makes librbd re-read the header, unless it is unchanged since before the open or the last call.
     fn refresh(&self) -> Boxed<'_, Result<(), Error>>;
 
     /// Acquires the exclusive lock. Fails with EROFS if its holder refuses to release it.
@@ -218,6 +218,30 @@ pub trait Header: Send + Sync + 'static {
     /// Breaks a lock without fencing its holder.
     fn break_lock<'a>(&'a self, locker: &'a LockHolder) -> Boxed<'a, Result<(), Error>>;
 
+    /// Returns whether the image still has the feature exclusive-lock.
+    fn has_lock_feature(&self) -> Boxed<'_, Result<bool, Error>> {
+        Box::pin(std::future::ready(Ok(true)))
+    }
+
+    /// Reads the notes that owners have left in the header.
+    fn notes(&self) -> Boxed<'_, Result<OwnerNotes, Error>>;
+
+    /// Sets a note.
+    fn set_note<'a>(&'a self, note: OwnerNote, value: &'a str) -> Boxed<'a, Result<(), Error>>;
+
+    /// Removes a note if it still has `value`.
+    fn remove_note<'a>(&'a self, note: OwnerNote, value: &'a str) -> Boxed<'a, Result<(), Error>>;
+
+    /// Repairs the object map if a rollback may have been interrupted. Returns the number of objects that it lacked.
+    fn repair_rollback(&self) -> Boxed<'_, Result<u64, Error>> {
+        Box::pin(std::future::ready(Ok(0)))
+    }
+
+    /// Creates the objects of a clone that its object map lists although their copy-up was interrupted.
+    fn finish_copy_ups(&self) -> Boxed<'_, Result<(), Error>> {
+        Box::pin(std::future::ready(Ok(())))
+    }
+
     /// Returns the ids of the image's ancestors at the time it was opened.
     fn ancestors(&self) -> Vec<String> {
         Vec::new()
@@ -233,8 +257,8 @@ pub trait Header: Send + Sync + 'static {
 /// The result of [`Header::inspect`].
 #[derive(Debug)]
 pub struct Inspection {
-    /// True if the image must be reopened, because its chain of parents has changed or a parent or pool that it depends
-    /// on is gone.
+    /// True if the image must be reopened, because its chain of parents has changed, or because a parent, pool or feature that it
+    /// depends on is gone.
     pub is_stale: bool,
     /// True if the image is still a clone, that is, it has not been flattened.
     pub has_parent: bool,

@@ -363,6 +363,7 @@ mod tests {
         let of = |change: &dyn Fn(&mut ImageHeader)| {
             let mut header = ImageHeader {
                 version: 1,
+                fingerprint: 0,
                 size: 1 << 30,
                 layout: Layout { object_size: 4 << 20, stripe_unit: 4 << 20, stripe_count: 1 },
                 features: SUPPORTED,

@@ -14,7 +14,7 @@ use lus_map::{ClientAddr, Lu, MAP_OBJECT};
 use lus_map_store::Boxed;
 use lusd_block::backend::Backend;
 use lusd_block::backend::null::Null;
-use lusd_ceph::{Errno, Error};
+use lusd_ceph::{Errno, Error, OwnerNote, OwnerNotes};
 use lusd_control::describe::Geometry;
 use lusd_control::owner::steps::{ImageFacts, LockHolder};
 use lusd_control::rados::clients::{ClientError, DataClient};
@@ -356,6 +356,23 @@ impl Header for SimHeader {
 
     fn watchers(&self) -> Boxed<'_, Result<Vec<String>, Error>> {
         Box::pin(self.env.query(self.image.list_watchers()))
+    }
+
+    fn notes(&self) -> Boxed<'_, Result<OwnerNotes, Error>> {
+        Box::pin(std::future::ready(Ok(self.env.rados.state().images[self.image.lu].notes.clone())))
+    }
+
+    fn set_note<'a>(&'a self, note: OwnerNote, value: &'a str) -> Boxed<'a, Result<(), Error>> {
+        let mut state = self.env.rados.state();
+        let notes = &mut state.images[self.image.lu].notes.0;
+        notes.retain(|(key, _)| *key != note);
+        notes.push((note, value.to_owned()));
+        Box::pin(std::future::ready(Ok(())))
+    }
+
+    fn remove_note<'a>(&'a self, note: OwnerNote, value: &'a str) -> Boxed<'a, Result<(), Error>> {
+        self.env.rados.state().images[self.image.lu].notes.0.retain(|it| it.0 != note || it.1 != value);
+        Box::pin(std::future::ready(Ok(())))
     }
 
     fn request_lock(&self) -> Boxed<'_, Result<bool, Error>> {

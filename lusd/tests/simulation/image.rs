@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::time::Duration;
 
-use lusd_ceph::Errno;
+use lusd_ceph::{Errno, OwnerNotes};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
@@ -43,6 +43,7 @@ pub(crate) struct ImageState {
     pub(crate) freezes_on_request: bool,
     /// While set, ownership checks carry an outdated cookie, as they do if librbd renews its watch meanwhile.
     pub(crate) has_new_cookie: bool,
+    pub(crate) notes: OwnerNotes,
     pub(crate) blocks: [u64; BLOCKS],
 }
 

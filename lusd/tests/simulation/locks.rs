@@ -7,6 +7,7 @@ use lus_map::change::lu;
 use lus_map::change::operation::{Begin, begin};
 use lus_map::operation::{Observed, Operation};
 use lus_map::record::HANDOVER_TIMEOUT;
+use lusd_ceph::{Maintenance, OwnerNote};
 use lusd_scsi::AccessState;
 use tokio::time::{sleep, timeout};
 
@@ -79,6 +80,14 @@ impl Handover {
         }
     }
 
+    /// Like `start`, for a non-LUS client that has asked the old owner for a flatten.
+    async fn start_in_flatten() -> Self {
+        let handover = Self::start(None).await;
+        let note = (OwnerNote::Requester(Maintenance::Flatten), "7".to_owned());
+        handover.world.rados.state().images[0].notes.0.push(note);
+        handover
+    }
+
     fn has_lock(&self) -> bool {
         self.world.rados.state().images[0].lock.as_ref().is_some_and(|lock| lock.addr == self.locker)
     }
@@ -120,7 +129,7 @@ async fn new_owner_fences_a_live_daemon_that_is_slow_to_unlock_only_after_the_ha
 
 #[tokio::test(flavor = "local", start_paused = true)]
 async fn new_owner_gets_the_lock_from_a_non_lus_client_that_releases_it_on_request() {
-    let handover = Handover::start(None).await;
+    let handover = Handover::start_in_flatten().await;
     handover.world.rados.state().images[0].cooperative = Some(handover.locker.clone());
     handover.assert_served_after(SECOND).await;
     assert!(!handover.is_fenced());
@@ -128,7 +137,7 @@ async fn new_owner_gets_the_lock_from_a_non_lus_client_that_releases_it_on_reque
 
 #[tokio::test(flavor = "local", start_paused = true)]
 async fn hosts_wait_for_as_long_as_a_non_lus_client_keeps_the_lock() {
-    let handover = Handover::start(None).await;
+    let handover = Handover::start_in_flatten().await;
     for _ in 0..120 {
         sleep(SECOND).await;
         assert_eq!(handover.access().await, AccessState::Transitioning);
@@ -216,9 +225,8 @@ async fn client_that_took_the_lock_while_all_daemons_were_dead_or_frozen_keeps_i
 }
 
 #[tokio::test(flavor = "local", start_paused = true)]
-async fn only_the_first_client_after_an_owner_is_asked_for_the_lock() {
-    let Handover { world, .. } = Handover::start(None).await;
-    sleep(3 * SECOND + SECOND / 2).await;
+async fn client_that_takes_the_lock_during_a_handover_keeps_it_unless_it_has_requested_maintenance() {
+    let Handover { world, .. } = Handover::start_in_flatten().await;
     assert_left_alone(&world, &start_vm(&world), AccessState::Transitioning).await;
 }
 
@@ -235,9 +243,35 @@ async fn hosts_do_not_wait_for_a_locked_lu_that_was_never_served() {
 
 #[tokio::test(flavor = "local", start_paused = true)]
 async fn fence_of_a_client_that_freezes_after_agreeing_to_unlock_is_recorded() {
-    let Handover { world, owner, locker } = Handover::start(None).await;
+    let Handover { world, owner, locker } = Handover::start_in_flatten().await;
     world.rados.state().images[0].freezes_on_request = true;
     sleep(10 * SECOND).await;
     assert!(owner.serves(0));
     assert!(world.map().fenced_at(&locker.parse().unwrap()).is_some());
+}
+
+#[tokio::test(flavor = "local", start_paused = true)]
+async fn next_owner_records_the_short_fence_that_a_crashed_daemon_has_left() {
+    for is_lock_broken in [true, false] {
+        let Handover { world, owner, locker } = Handover::start(None).await;
+        world.rados.state().images[0].notes.0.push((OwnerNote::Releasing, locker.clone()));
+        world.inject(&owner.node, ProcessFault::Crash { restart: 5 * SECOND });
+        world.rados.state().images[0].lock.take_if(|_| is_lock_broken);
+        world.external_client().blocklist_add(&locker, 3600 * SECOND).await;
+        sleep(30 * SECOND).await;
+        assert!(world.nodes().iter().filter_map(|node| node.daemon()).any(|daemon| daemon.serves(0)));
+        assert!(world.map().fenced_at(&locker.parse().unwrap()).is_some());
+    }
+}
+
+#[tokio::test(flavor = "local", start_paused = true)]
+async fn only_daemon_asks_a_flatten_for_the_lock_after_a_restart() {
+    let world = takeover::start(1, 1).await;
+    let note = (OwnerNote::Requester(Maintenance::Flatten), "8".to_owned());
+    world.rados.state().images[0].notes.0.push(note);
+    world.inject(&world.nodes()[0], ProcessFault::Crash { restart: 40 * SECOND });
+    sleep(35 * SECOND).await;
+    start_vm(&world);
+    sleep(20 * SECOND).await;
+    assert!(world.nodes()[0].daemon().is_some_and(|daemon| daemon.serves(0)));
 }

@@ -512,14 +512,6 @@ unsafe extern "C" {
         image: *mut rbd_image_t,
         snap_name: *const c_char,
     ) -> c_int;
-    pub fn rbd_quiesce_complete(image: rbd_image_t, handle: u64, r: c_int);
-    pub fn rbd_quiesce_watch(
-        image: rbd_image_t,
-        quiesce_cb: rbd_update_callback_t,
-        unquiesce_cb: rbd_update_callback_t,
-        arg: *mut c_void,
-        handle: *mut u64,
-    ) -> c_int;
     pub fn rbd_remove_with_progress(
         io: rados_ioctx_t,
         name: *const c_char,

@@ -14,7 +14,7 @@ async fn notify(pool: &Pool, image: &Image, op: u32) {
     let message = [&[7, 1, 28, 0, 0, 0][..], &op.to_le_bytes(), &[1; 24]].concat();
     let message = bytes::Bytes::from(message);
     let reply = pool.notify(&image.header_object(), message, Duration::from_secs(60)).await.unwrap();
-    assert_eq!(reply.acks.len(), 1);
+    assert_eq!(reply.acks.len(), 2);
 }
 
 #[tokio::test]

@@ -106,15 +106,15 @@ async fn resize_during_an_open_is_seen() {
     race.end().await;
 }
 
-/// A daemon's handle has a quiesce watch, and librbd aborts if a snapshot begins just before that is registered. So this
-/// test opens the image as `lus` does.
 #[tokio::test]
 async fn snapshot_during_an_open_does_not_get_later_writes() {
     let (race, waiter) = (Race::new().await, Waiter::new());
     for round in 0..5 {
         fill_first_block(&waiter, &race.clone, 1).await;
         let snapshot = async { race.clone.create_snapshot("kept").await.unwrap() };
-        let mut handles = opened_during(async || race.open_as_command().await, snapshot).await;
+        let open =
+            async || if round % 2 == 0 { race.open_as_daemon().await } else { race.open_as_command().await };
+        let mut handles = opened_during(open, snapshot).await;
         // A handle that has missed the snapshot writes, if there is one.
         let mut writer = handles.pop().unwrap();
         for mut handle in handles {
@@ -135,5 +135,23 @@ async fn snapshot_during_an_open_does_not_get_later_writes() {
         remove(&race.pool, kept).await;
         race.clone.remove_snapshot("kept").await.unwrap();
     }
+    race.end().await;
+}
+
+#[tokio::test]
+async fn change_without_a_notification_is_found_by_its_fingerprint_which_the_lock_does_not_change() {
+    let race = Race::new().await;
+    let fingerprint = race.pool.image_header(race.clone.id(), &[]).await.unwrap().fingerprint;
+    let opened = race.open_as_daemon().await;
+    opened.lock_acquire().await.unwrap();
+    assert_eq!(opened.refresh_if_changed(fingerprint).await.unwrap(), fingerprint);
+
+    let size = opened.size() / 2;
+    let resize = lusd_ceph::WriteOp::new().exec(c"rbd", c"set_size", size.to_le_bytes().to_vec());
+    race.pool.write(&opened.header_object(), resize).await.unwrap();
+    assert_ne!(opened.size(), size);
+    assert_ne!(opened.refresh_if_changed(fingerprint).await.unwrap(), fingerprint);
+    assert_eq!(opened.size(), size);
+    opened.close().await.unwrap();
     race.end().await;
 }

@@ -20,12 +20,13 @@ use tracing::{debug, info, warn};
 use super::inspect::Inspector;
 use super::pool_semaphore::Admission;
 use super::steps::{Facts, LockHolder, LockerStatus, Obstacle, Step};
-use super::succession::{RECHECK_INTERVAL, Succession};
 use super::{DesiredState, Shared, close, holder, image_of, is_unwanted, pool_of, until_not_wanted};
 use crate::rados::clients::{ClientError, ClientWatch, DataClient};
 use crate::rados::fencer::FenceError;
 use crate::rados::images::ImageUnavailable;
 use crate::rados::{Header, OpenImage, Opened};
+
+mod foreign;
 
 /// Maximum number of steps in one attempt to acquire an LU. The longest path takes 14. More steps mean that other
 /// clients keep changing the LU record or the lock.
@@ -39,6 +40,8 @@ const SERVING_POLL: Duration = Duration::from_millis(50);
 const SLOW_POLL: Duration = Duration::from_millis(250);
 /// How long the next owner waits for a handover to be announced before it polls only every `SLOW_POLL`.
 const SLOW_POLL_AFTER: Duration = Duration::from_secs(3);
+/// While a handover is pending, the next owner tests this often whether the image's pool answers.
+const IMAGE_PROBE_INTERVAL: Duration = Duration::from_secs(5);
 /// How long to wait for the leader to fence a daemon that is down. The map is polled every `FENCE_POLL` meanwhile.
 const LEADER_FENCE_TIMEOUT: Duration = Duration::from_millis(2500);
 const FENCE_POLL: Duration = Duration::from_millis(10);
@@ -49,9 +52,6 @@ const BATCH_WINDOW: Duration = Duration::from_secs(1);
 const UNLOCK_TIMEOUT: Duration = Duration::from_secs(1);
 /// Poll interval while waiting for the previous owner to release the exclusive lock.
 const UNLOCK_POLL: Duration = Duration::from_millis(10);
-
-/// Poll interval while waiting for a client outside LUS to release the exclusive lock.
-const FOREIGN_POLL: Duration = Duration::from_millis(50);
 /// Timeout for checking, before an RBD clone is served, that its chain of parents has not changed since it was opened.
 const INSPECT_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -129,6 +129,16 @@ impl From<lusd_ceph::Error> for AcquireError {
 }
 
 impl AcquireError {
+    /// Returns the error's text for an administrator, with the remedy for `lu`.
+    pub(super) fn describe(&self, lu: &Lu) -> String {
+        match self {
+            Self::Obstacle(obstacle) if let Some(remedy) = obstacle.remedy(&lu.name()) => {
+                format!("{self}; {remedy}")
+            }
+            _ => self.to_string(),
+        }
+    }
+
     /// Returns whether the RADOS client is fenced and must be replaced.
     pub(super) fn needs_new_client(&self) -> bool {
         matches!(
@@ -189,7 +199,6 @@ struct Attempt<'a> {
     /// record, and when the wait on that version of the record began. The handover timeout counts from that time.
     waiting: Option<(LuRecord, Instant)>,
     facts: Facts,
-    succession: &'a mut Succession,
     image: Option<Box<dyn OpenImage>>,
     /// Admission by the per-pool limit on concurrent image opens. It is given up while waiting for another daemon.
     admission: Admission,
@@ -202,7 +211,7 @@ struct Attempt<'a> {
 
 /// Runs one attempt to acquire `lu` through `client`, and cancels the attempt if `wanted` no longer places the LU here.
 /// `served` is the LU epoch under which this daemon last served the LU. `early` is the image, if it was opened in
-/// advance. `succession` is kept across attempts. On failure the image is closed.
+/// advance. On failure the image is closed.
 pub(super) async fn run(
     shared: &Arc<Shared>,
     (lu, waiters): (&Lu, &OwnerWaiters),
@@ -210,7 +219,6 @@ pub(super) async fn run(
     wanted: &mut watch::Receiver<DesiredState>,
     served: Epoch,
     early: Option<Opened>,
-    succession: &mut Succession,
 ) -> Result<Held, AcquireError> {
     let (begun, pool, mut replacement) = (Instant::now(), pool_of(lu), shared.clients.watch(&lu.id));
     // Another thread may have replaced the client since the caller chose it, which `replacement` would not report.
@@ -231,7 +239,6 @@ pub(super) async fn run(
         client,
         waiting: None,
         facts,
-        succession,
         image: None,
         admission,
         waiters,
@@ -239,9 +246,7 @@ pub(super) async fn run(
         has_fenced_flatten: false,
     };
     if let Some(Opened { image, facts }) = early {
-        // Another daemon may have fenced a client since the image was opened in advance, so the image header must be
-        // refreshed.
-        (attempt.image, attempt.facts.image, attempt.facts.stale) = (Some(image), Some(facts), true);
+        (attempt.image, attempt.facts.image) = (Some(image), Some(facts));
     }
     let acquired = async {
         attempt.steps(wanted, &mut replacement).await?;
@@ -337,19 +342,9 @@ impl Attempt<'_> {
             }
             Step::Write(next) => self.write(next).await?,
             Step::Open => self.open().await?,
-            Step::Refresh => {
-                self.image()?.refresh().await?;
-                self.facts.stale = false;
-            }
             Step::ListLockers => self.list_lockers().await?,
             Step::LookUp(addr) => {
-                let mut standing = self.classify_locker(&addr).await?;
-                if standing == LockerStatus::Foreign
-                    && let Some([locker, ..]) = self.facts.lockers.as_deref()
-                    && self.succession.note_foreign(locker)
-                {
-                    standing = LockerStatus::Interposed;
-                }
+                let standing = self.classify_locker(&addr).await?;
                 self.facts.note_standing(standing);
             }
             Step::AwaitUnlock(locker) => {
@@ -361,15 +356,9 @@ impl Attempt<'_> {
             Step::RequestLock(locker) => self.request_lock(locker).await?,
             Step::Break(locker) => self.break_lock(&locker).await?,
             Step::Acquire => self.acquire().await?,
-            Step::Confirm => {
-                if !self.image()?.is_lock_owner().await? {
-                    return Err(AcquireError::LockTaken);
-                }
-                self.facts.confirmed = true;
-            }
-            // No host can depend on an LU that was never served, and a wait would only hang its scan.
-            Step::Wait(obstacle @ Obstacle::ForeignHolder(_)) if self.record()?.lu_epoch > Epoch(1) => {
-                return Err(AcquireError::Contended(obstacle));
+            Step::Confirm => self.confirm().await?,
+            Step::Wait(obstacle @ Obstacle::ForeignHolder(_)) => {
+                return Err(self.blocked_by(obstacle).await?);
             }
             Step::Wait(obstacle) => return Err(obstacle.into()),
             Step::Serve => {}
@@ -410,40 +399,30 @@ impl Attempt<'_> {
         self.image.as_deref().ok_or(AcquireError::Endless)
     }
 
-    /// Asks a client outside LUS for the lock. `rbd` agrees, and then sends the rest of its work to the new holder.
-    async fn request_lock(&mut self, locker: LockHolder) -> Result<(), AcquireError> {
-        self.admission = Admission::default();
-        if self.image()?.header().request_lock().await? {
-            info!(client = %locker.client, "a client outside LUS has agreed to release the exclusive lock");
-            self.facts.note_standing(LockerStatus::Releasing);
-        } else if !self.await_unlock(&locker, FOREIGN_POLL).await? {
-            return Err(AcquireError::Contended(Obstacle::ForeignHolder(locker)));
-        }
-        Ok(())
-    }
-
     async fn acquire(&mut self) -> Result<(), AcquireError> {
         self.fence_flattens().await?;
-        let acquired = self.image()?.lock_acquire().await;
-        self.fence_evicted().await?;
-        match acquired {
-            Ok(()) => self.facts.note_acquired(),
+        // librbd loads the object map and replays the journal with the header that it knows.
+        self.image()?.refresh().await?;
+        match self.image()?.lock_acquire().await {
+            Ok(()) => self.facts.acquired = true,
             Err(error) if error.errno() == Errno::EROFS => return Err(AcquireError::LockTaken),
             Err(error) => return Err(error.into()),
         }
         Ok(())
     }
 
-    /// If a client agrees to release the lock and then stops responding, librbd blocklists it for only an hour. Records
-    /// that fence in the map, so that the leader renews it.
-    async fn fence_evicted(&self) -> Result<(), AcquireError> {
-        if self.facts.standing == Some(LockerStatus::Releasing)
-            && let Some([LockHolder { addr: Some(addr), .. }, ..]) = self.facts.lockers.as_deref()
-            && self.shared.control.blocklist().await.map_err(FenceError::from)?.contains_key(addr)
-        {
-            let fenced = self.shared.fencer.fence(addr).await?;
-            self.record_fence(&self.shared.maps.borrow(), fenced);
+    /// Checks that this daemon has the lock, and that librbd knows the header as the last holder has left it.
+    async fn confirm(&mut self) -> Result<(), AcquireError> {
+        let (image, header) = (self.image()?, self.image()?.header());
+        let (is_owner, refreshed, notes) =
+            tokio::join!(image.is_lock_owner(), image.refresh(), header.notes());
+        if !is_owner? {
+            return Err(AcquireError::LockTaken);
         }
+        refreshed?;
+        let notes = notes?;
+        self.update_notes(&notes).await?;
+        self.facts.confirmed = true;
         Ok(())
     }
 
@@ -576,14 +555,12 @@ impl Attempt<'_> {
         let moving = matches!(known.state, LuState::Moving { .. });
         let shared = self.shared;
         let queue = &shared.handover_waiters;
-        let waiter = queue.join();
-        let mut has_lost_lock = false;
+        let (waiter, mut probed) = (queue.join(), Instant::now());
         loop {
             let checked = Instant::now();
-            if matches!(*self.succession, Succession::OwnedAt(time) if time.elapsed() >= RECHECK_INTERVAL)
-                && !has_lost_lock
-            {
-                has_lost_lock = !self.check_owner_lock().await;
+            if probed.elapsed() >= IMAGE_PROBE_INTERVAL {
+                let _ = self.client.lockers(self.lu).await;
+                probed = Instant::now();
             }
             let has_image_stalled = checked.elapsed() >= PING_TIMEOUT;
             waiter
@@ -660,10 +637,6 @@ impl Attempt<'_> {
     }
 
     async fn open(&mut self) -> Result<(), AcquireError> {
-        if self.facts.holder_lives == Some(true) {
-            // The owner releases the lock as soon as the image is open here.
-            self.check_owner_lock().await;
-        }
         let opened = self.client.open(self.lu).await??;
         self.facts.image = Some(opened.facts);
         self.image = Some(opened.image);
@@ -671,28 +644,8 @@ impl Attempt<'_> {
     }
 
     async fn list_lockers(&mut self) -> Result<(), AcquireError> {
-        let asked = Instant::now();
-        let lockers = self.image()?.header().lockers().await?;
-        self.note_owner_lock(&lockers, asked);
-        self.facts.lockers = Some(lockers);
+        self.facts.lockers = Some(self.image()?.header().lockers().await?);
         Ok(())
-    }
-
-    /// Returns whether the owner in the LU record is known to have the lock, and remembers that. Needs no open image.
-    async fn check_owner_lock(&mut self) -> bool {
-        let asked = Instant::now();
-        let lockers = self.client.lockers(self.lu).await;
-        lockers.is_ok_and(|lockers| self.note_owner_lock(&lockers, asked))
-    }
-
-    fn note_owner_lock(&mut self, lockers: &[LockHolder], asked: Instant) -> bool {
-        let owner = self.record().ok().and_then(|record| record.state.holder());
-        let has_lock =
-            owner.is_some_and(|owner| lockers.iter().any(|it| it.addr.as_ref() == Some(&owner.addr)));
-        if has_lock {
-            *self.succession = Succession::OwnedAt(asked);
-        }
-        has_lock
     }
 
     /// Determines from the map and the blocklist whether the lock holder `addr` is already fenced, may be fenced, is
@@ -716,11 +669,12 @@ impl Attempt<'_> {
         Ok(match () {
             () if abandoned => LockerStatus::Abandoned,
             () if leaving => LockerStatus::Leaving,
-            () => LockerStatus::Foreign,
+            () => self.classify_foreign(addr).await?,
         })
     }
 
     async fn break_lock(&mut self, locker: &LockHolder) -> Result<(), AcquireError> {
+        self.repair_after(locker).await?;
         match self.image()?.header().break_lock(locker).await {
             Ok(()) => {
                 info!(client = %locker.client, "broke the exclusive lock of a fenced client");

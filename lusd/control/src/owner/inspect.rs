@@ -4,6 +4,7 @@
 //! grandparent, whose snapshot may then be removed. An inspection runs
 //!
 //! * before the image is served, periodically, and after each change of its own header;
+//! * every [`GRANDCHILD_INTERVAL`] if its parent is a clone, because no daemon sees the flatten of a parent that is not served;
 //! * on [`Request::ReopenClones`], which `lus` sends after a flatten and before it removes a snapshot. The owner of a parent sends it
 //!   after a plain `rbd flatten`.
 
@@ -17,6 +18,7 @@ use lusd_ceph::Error;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep_until};
 use tracing::{debug, info, warn};
 
 use super::Shared;
@@ -26,6 +28,9 @@ use crate::rados::{Header, Inspection};
 const QUEUE: usize = 16;
 /// After an image is flattened, how long its owner waits for other daemons to reopen the image's clones.
 const BROADCAST_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Cinder removes a snapshot 5 s after it has flattened the snapshot's clones.
+const GRANDCHILD_INTERVAL: Duration = Duration::from_millis(1500);
 
 /// A request to check now whether a served image has to be reopened.
 struct Recheck {
@@ -91,6 +96,8 @@ pub(super) struct Inspector {
     lu: Arc<Lu>,
     header: Arc<dyn Header>,
     has_parent: bool,
+    /// For a clone of a clone, the time of the next inspection.
+    next_poll: Option<Instant>,
     rechecks: mpsc::Receiver<Recheck>,
     /// The requests that are waiting for the running check of whether the image has to be reopened.
     waiting: Vec<Recheck>,
@@ -107,6 +114,7 @@ impl Inspector {
         let (sender, rechecks) = mpsc::channel(QUEUE);
         let ancestors = header.ancestors();
         let has_parent = !ancestors.is_empty();
+        let next_poll = (ancestors.len() > 1).then(Instant::now);
         if let (true, Backend::Rbd { image_id, .. }) = (has_parent, &lu.backend) {
             shared
                 .clones
@@ -114,7 +122,17 @@ impl Inspector {
                 .insert(lu.id, Entry { image_id: image_id.clone(), ancestors, rechecks: sender });
         }
         let (shared, lu) = (shared.clone(), Arc::new(lu.clone()));
-        Self { shared, lu, header, has_parent, rechecks, waiting: Vec::new(), running: None, due: None }
+        Self {
+            shared,
+            lu,
+            header,
+            has_parent,
+            next_poll,
+            rechecks,
+            waiting: Vec::new(),
+            running: None,
+            due: None,
+        }
     }
 
     /// Checks, before a clone is served, whether its chain of parents has changed since it was opened. This covers
@@ -151,8 +169,13 @@ impl Inspector {
                 self.waiting.clear();
             }
             if self.due.is_none() {
-                let Some(first) = self.rechecks.recv().await else { return std::future::pending().await };
-                self.waiting.push(first);
+                let next_poll = self.next_poll.filter(|_| self.has_parent);
+                tokio::select! {
+                    biased;
+                    Some(first) = self.rechecks.recv() => self.waiting.push(first),
+                    () = sleep_until(next_poll.unwrap_or_else(Instant::now)), if next_poll.is_some() => {}
+                    else => return std::future::pending().await,
+                }
             }
             while let Ok(more) = self.rechecks.try_recv() {
                 self.waiting.push(more);
@@ -160,6 +183,7 @@ impl Inspector {
             if self.waiting.iter().any(|recheck| recheck.force) {
                 return;
             }
+            self.next_poll = self.next_poll.map(|_| Instant::now() + GRANDCHILD_INTERVAL);
             let inspection = self.header.inspect(self.due.take().unwrap_or(true));
             self.running = inspection.map(lusd_common::crash_context::inherit).map(tokio::spawn);
         }

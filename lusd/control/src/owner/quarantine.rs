@@ -64,19 +64,11 @@ impl Task {
         shared.clients.dedicate(&lu.id).await?;
         *client_watch = shared.clients.watch(&lu.id);
         let client = client_watch.current();
-        let (mut wanted, mut watched, mut succession) =
-            (self.wanted.clone(), self.wanted.clone(), self.succession.clone());
+        let (mut wanted, mut watched) = (self.wanted.clone(), self.wanted.clone());
         let mut has_hung = false;
         let held = {
-            let mut attempt = pin!(attempt::run(
-                &shared,
-                (lu, &unit.waiters),
-                &client,
-                &mut wanted,
-                self.served,
-                None,
-                &mut succession
-            ));
+            let mut attempt =
+                pin!(attempt::run(&shared, (lu, &unit.waiters), &client, &mut wanted, self.served, None));
             let mut hang = pin!(until_hung(&shared, Arc::new(lu.clone())));
             loop {
                 tokio::select! {
@@ -92,7 +84,6 @@ impl Task {
                 }
             }
         };
-        self.succession = succession;
         match &held {
             Ok(_) => {
                 info!("the image opened normally in a client of its own");

@@ -14,14 +14,13 @@
 //!   image client has that OSD map. We never fence our own client.
 //! * A previous holder that is alive gets time to release the LU; see [`lus_map::record::handover`]. That time starts
 //!   once the image is open here, without the lock, so a daemon that cannot open the image never takes the LU away.
-//! * An image that was opened before a fence is refreshed after it and before the lock is acquired. The fenced client
-//!   may have changed the image (size, snapshots) without sending a notification.
 //! * A lock is only broken if its holder is fenced permanently. A client that does not belong to LUS is asked for the
-//!   lock only if it has taken it between two owners. It is never fenced, unless it agrees and then stops responding:
-//!   librbd then blocklists it and breaks its lock.
-//! * The LU is only served if the lock was acquired under this record and librbd confirms that we own it.
+//!   lock only if it has taken it to continue an owner's work. It is never fenced, unless it agrees and then stops
+//!   responding: librbd then blocklists it and breaks its lock.
+//! * The LU is only served if the lock was acquired under this record, librbd confirms that we own it, and librbd knows
+//!   the current header. Another client may have changed that (size, snapshots) without a notification.
 
-use lus_map::{ClientAddr, Epoch, Fenced, Holder, LuRecord, LuState};
+use lus_map::{ClientAddr, Epoch, Fenced, Holder, LuName, LuRecord, LuState, command};
 
 /// A holder of an image's exclusive lock.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -59,7 +58,7 @@ pub enum LockerStatus {
     Leaving,
     /// A client that does not belong to LUS. Never fenced.
     Foreign,
-    /// A client that does not belong to LUS, and took the lock between two owners. It is asked for the lock.
+    /// A client that does not belong to LUS, and took the lock to continue an owner's work. It is asked for the lock.
     Interposed,
     /// A client that does not belong to LUS, and has agreed to release the lock.
     Releasing,
@@ -86,8 +85,6 @@ pub struct Facts {
     pub has_image: bool,
     /// The image's properties, once it is open read-write.
     pub image: Option<ImageFacts>,
-    /// True if the header must be refreshed, because a fenced or foreign client may have changed it since the open.
-    pub stale: bool,
     /// The holders of the exclusive lock, once listed.
     pub lockers: Option<Vec<LockHolder>>,
     /// The classification of the first lock holder in `lockers`, which decides whether to fence it or wait for it.
@@ -120,8 +117,6 @@ pub enum Step {
     Write(LuRecord),
     /// Open the image read-write.
     Open,
-    /// Re-read the image header.
-    Refresh,
     /// List the holders of the exclusive lock.
     ListLockers,
     /// Find out whether the lock holder with this address must be fenced, waited for or left alone (see
@@ -135,7 +130,7 @@ pub enum Step {
     Break(LockHolder),
     /// Acquire the exclusive lock (`rbd_lock_acquire`).
     Acquire,
-    /// Verify lock ownership with the OSD (`rbd_is_exclusive_lock_owner`).
+    /// Verify lock ownership with the OSD (`rbd_is_exclusive_lock_owner`), and compare the header with librbd's.
     Confirm,
     /// The LU has been acquired. Serve it under the LU epoch (ownership generation) in its ownership record.
     Serve,
@@ -150,10 +145,10 @@ pub enum Obstacle {
     #[error("foreign lock holder {} ({}); LUS does not break its lock", .0.addr.as_ref().map_or("of unknown address", |a| a.as_str()), .0.client)]
     ForeignHolder(LockHolder),
     /// The image lacks the feature exclusive-lock.
-    #[error("the image lacks the feature exclusive-lock: run 'rbd feature enable POOL/IMAGE exclusive-lock'")]
+    #[error("the image lacks the feature exclusive-lock")]
     NoExclusiveLock,
     /// The image is a non-primary mirror.
-    #[error("the image is a non-primary mirror copy: promote it first")]
+    #[error("the image is a non-primary mirror copy")]
     NonPrimary,
     /// The image with this name is not the one that was added to the map.
     #[error("the image is not the one that was added: it was removed and created again")]
@@ -164,6 +159,16 @@ pub enum Obstacle {
 }
 
 impl Obstacle {
+    /// Returns the advice that removes the obstacle from `lu`, if a command does.
+    pub fn remedy(&self, lu: &LuName) -> Option<String> {
+        let (lead, command) = match self {
+            Self::NoExclusiveLock => ("run", command!("rbd feature enable {} exclusive-lock", lu)),
+            Self::NonPrimary => ("promote it first", command!("lus map promote {}", lu)),
+            _ => return None,
+        };
+        Some(format!("{lead}: {command}"))
+    }
+
     /// Returns whether the obstacle persists until an administrator intervenes.
     pub fn needs_intervention(&self) -> bool {
         !matches!(self, Self::Record(_))
@@ -173,7 +178,7 @@ impl Obstacle {
 impl Step {
     /// Returns whether the step calls librbd, which a damaged image can hang.
     pub fn calls_librbd(&self) -> bool {
-        matches!(self, Self::Open | Self::Refresh | Self::Acquire | Self::Confirm)
+        matches!(self, Self::Open | Self::Acquire | Self::Confirm)
     }
 
     /// Returns whether the step can be cancelled midway if the LU should no longer be served here. Such a step starts
@@ -195,7 +200,6 @@ impl Facts {
             osdmap_seen: false,
             has_image,
             image: None,
-            stale: false,
             lockers: None,
             standing: None,
             unlock_overdue: false,
@@ -240,9 +244,6 @@ impl Facts {
         if let Some(obstacle) = image.obstacle() {
             return Step::Wait(obstacle);
         }
-        if self.stale {
-            return Step::Refresh;
-        }
         if self.acquired {
             return if self.confirmed { Step::Serve } else { Step::Confirm };
         }
@@ -255,7 +256,6 @@ impl Facts {
     /// Returns the next step towards entering this daemon as the owner in the LU record.
     fn claim(&self, record: &LuRecord) -> Step {
         let next = match record.state.holder() {
-            None if let Some(step) = self.check_first_lock(record) => return step,
             None => record.claim(&self.me),
             // The LU record names our own RADOS client, either after a write with an unknown outcome, or because the LU
             // was lost and the client was not replaced. We must not fence our own client, so pass a dummy fence.
@@ -284,20 +284,6 @@ impl Facts {
         match next {
             Ok(next) => Step::Write(next.with_epoch_above(self.served)),
             Err(error) => Step::Wait(Obstacle::Record(error)),
-        }
-    }
-
-    /// Returns the next step until no client outside LUS is known to have the lock of a new LU. Such an LU stays unclaimed,
-    /// so that every daemon can tell that no host depends on it.
-    fn check_first_lock(&self, record: &LuRecord) -> Option<Step> {
-        if record.lu_epoch > Epoch(0) || !self.has_image {
-            return None;
-        }
-        match (self.prepare(), &self.lockers) {
-            (Step::AwaitRelease, None) => Some(Step::ListLockers),
-            (Step::AwaitRelease, Some(lockers)) => Some(self.handle_locker(lockers.first()?))
-                .filter(|step| matches!(step, Step::LookUp(_) | Step::Wait(_))),
-            (step, _) => Some(step),
         }
     }
 
@@ -335,10 +321,6 @@ impl Facts {
 
     /// Stores the LU record after a read or a compare-and-set.
     pub fn note_record(&mut self, record: Option<LuRecord>) {
-        if matches!(&self.record, Some(Some(known)) if known.lu_epoch == Epoch(0)) {
-            // The lock may have changed hands since `check_first_lock`.
-            self.note_unlocked();
-        }
         self.record = Some(record);
         self.holder_lives = None;
     }
@@ -347,19 +329,12 @@ impl Facts {
     pub fn note_fenced(&mut self, fenced: Fenced) {
         self.fenced = Some(fenced);
         self.osdmap_seen = false;
-        self.stale = self.image.is_some();
     }
 
     /// Stores what kind of client holds the exclusive lock, which decides whether to fence it or wait for it.
     pub fn note_standing(&mut self, standing: LockerStatus) {
         self.standing = Some(standing);
         self.osdmap_seen = false;
-    }
-
-    /// Records that we have acquired the lock. A client that released it meanwhile may have changed the image.
-    pub fn note_acquired(&mut self) {
-        self.acquired = true;
-        self.stale |= self.standing == Some(LockerStatus::Releasing);
     }
 
     /// Records that we broke the lock. An exclusive lock has only one holder, so it is now free.
@@ -370,7 +345,6 @@ impl Facts {
 
     /// Records that the lock was released or changed hands, so that its holders are listed again.
     pub fn note_unlocked(&mut self) {
-        self.stale |= self.standing == Some(LockerStatus::Interposed);
         self.lockers = None;
         self.standing = None;
         self.unlock_overdue = false;

@@ -1,7 +1,9 @@
 //! Implements the traits of [`rados`](crate::rados) with librados and librbd.
 
 use super::ImageSnapshots;
-use lusd_safeguards::{MirrorWait, mirror_wait, remove_unless_mirror_needs, stamp_snapshots};
+use lusd_safeguards::{
+    MirrorWait, copy_up_directly, mirror_wait, remove_unless_mirror_needs, stamp_snapshots,
+};
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,7 +13,7 @@ use lus_map_store::Boxed;
 use lusd_block::backend::Backend;
 use lusd_ceph::{
     BlocklistEntry, Chain, Cluster, ClusterOptions, Error, Features, Image, ImageOptions, ImageUpdates,
-    Locker, MirrorState, Pool, ReadOp,
+    Locker, MirrorState, OpenMode, OwnerNote, OwnerNotes, Pool, ReadOp,
 };
 use lusd_common::health::HealthChecks;
 use lusd_rbd::RbdBackend;
@@ -238,6 +240,7 @@ impl RadosClient for CephClient {
                     image,
                     pool,
                     object_map,
+                    fingerprint: Mutex::new(chain.header.fingerprint),
                     chain: Arc::new(chain),
                     space: space?,
                     block_size: lu.block_size.bytes().into(),
@@ -263,6 +266,8 @@ struct CephImage {
     object_map: Option<String>,
     /// The image's header and its chain of parents, as read just before the image was opened.
     chain: Arc<Chain>,
+    /// The fingerprint of a header that librbd's is not older than.
+    fingerprint: Mutex<u64>,
     space: Arc<ImageSpace>,
     block_size: u64,
     native: Option<NativeClient>,
@@ -281,7 +286,12 @@ impl OpenImage for CephImage {
     }
 
     fn refresh(&self) -> Boxed<'_, Result<(), Error>> {
-        Box::pin(self.image.refresh_if_changed(self.chain.header.version))
+        Box::pin(async {
+            let known = *self.fingerprint.lock();
+            let current = self.image.refresh_if_changed(known).await?;
+            *self.fingerprint.lock() = current;
+            Ok(())
+        })
     }
 
     fn lock_acquire(&self) -> Boxed<'_, Result<(), Error>> {
@@ -498,6 +508,37 @@ impl Header for CephHeader {
         Box::pin(async { tokio::join!(of_header, of_map).0 })
     }
 
+    fn has_lock_feature(&self) -> Boxed<'_, Result<bool, Error>> {
+        Box::pin(async {
+            Ok(self.pool.image_header(&self.image_id, &[]).await?.features.contains(Features::EXCLUSIVE_LOCK))
+        })
+    }
+
+    fn notes(&self) -> Boxed<'_, Result<OwnerNotes, Error>> {
+        Box::pin(self.pool.owner_notes(&self.image_id))
+    }
+
+    fn set_note<'a>(&'a self, note: OwnerNote, value: &'a str) -> Boxed<'a, Result<(), Error>> {
+        Box::pin(self.pool.set_owner_note(&self.image_id, note, value))
+    }
+
+    fn remove_note<'a>(&'a self, note: OwnerNote, value: &'a str) -> Boxed<'a, Result<(), Error>> {
+        Box::pin(self.pool.remove_owner_note(&self.image_id, note, value))
+    }
+
+    fn repair_rollback(&self) -> Boxed<'_, Result<u64, Error>> {
+        Box::pin(self.pool.repair_rolled_back_map(&self.image_id, |_, _| ()))
+    }
+
+    fn finish_copy_ups(&self) -> Boxed<'_, Result<(), Error>> {
+        Box::pin(async {
+            // The writable handle of an image with a journal reads only with the lock.
+            let image = Image::open_by_id(&self.pool, &self.image_id, OpenMode::ReadOnly).await?;
+            let unfinished = image.unfinished_copyups().await?;
+            copy_up_directly(&image, unfinished).await
+        })
+    }
+
     fn ancestors(&self) -> Vec<String> {
         self.chain.ancestors.iter().map(|ancestor| ancestor.link.image_id.clone()).collect()
     }
@@ -518,6 +559,7 @@ impl Header for CephHeader {
                 is_stale: needs_reopen
                     || now.missing.is_some()
                     || now.hazard.is_some()
+                    || !now.header.features.contains(Features::EXCLUSIVE_LOCK)
                     || (has_parent && now.ancestors != opened.ancestors),
                 has_parent,
                 unsafe_option: ImageOptions::default().with_overrides(&now.header).check().err(),

@@ -15,13 +15,14 @@ const REQUEST_LOCK: u32 = 2;
 /// The size of the version, the oldest compatible version and the length, which precede each of RBD's messages.
 const ENVELOPE_BYTES: usize = 6;
 
-/// Asks the OSD whether `client`, which has acquired the lock of `image`, still holds it.
+/// Asks the OSD whether `client`, which has acquired the lock of `image`, still holds it. An image that has lost the
+/// feature exclusive-lock has no other holder either. Its owner closes it in order, which needs no fence.
 pub(crate) fn is_held(
     image: &dyn OpenImage,
     client: &ClientAddr,
 ) -> impl Future<Output = Result<bool, Error>> + Send + use<> {
     let (is_owner, header, client) = (image.is_lock_owner(), image.header(), client.clone());
-    async move { Ok(is_owner.await? || is_listed(&*header, &client).await?) }
+    async move { Ok(is_owner.await? || is_listed(&*header, &client).await? || !header.has_lock_feature().await?) }
 }
 
 /// Returns whether the header names `client` as the holder, although librbd has denied that. librbd asks the OSD about

@@ -9,7 +9,9 @@ use std::time::Duration;
 use lus_map::advice::printable;
 use lus_map::request::Request;
 use lus_map::{LuId, LuName};
-use lusd_ceph::{Chain, Counted, Errno, Features, Image, ImageHeader, MirrorState, OpenMode, Pool};
+use lusd_ceph::{
+    Chain, Counted, Errno, Features, Image, ImageHeader, Maintenance, MirrorState, OpenMode, OwnerNote,
+};
 use lusd_safeguards::{copy_up_all, mark_for_resync};
 use tokio::time::sleep;
 
@@ -31,12 +33,14 @@ use crate::cluster::{daemons, image};
 const PASSES_MAX: u32 = 20;
 /// A copy-up that is still unfinished after this time counts as interrupted.
 const COPYUP_WAIT: Duration = Duration::from_secs(1);
+/// The time in which a client that has requested a flatten must answer to count as alive.
+const REQUESTER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Flattens an LU's image.
 ///
 /// # Errors
-/// ENOENT; EBUSY if the LU has held snapshots, or clones that cannot be reopened; ENOSPC; EROFS if the lock holder
-/// rejects the request.
+/// ENOENT; EBUSY if the LU has held snapshots, clones that cannot be reopened, or another flatten; ENOSPC; EROFS if the
+/// lock holder rejects the request.
 pub(super) async fn flatten(session: &Session, name: &LuName) -> Result<Reply> {
     let disk = Disk::find(session, name).await?;
     let chain = disk.chain().await?;
@@ -51,6 +55,7 @@ pub(super) async fn flatten(session: &Session, name: &LuName) -> Result<Reply> {
     disk.check_holds_allow_flatten(session).await?;
     check_may_detach(session, &chain).await?;
     session.claimed()?;
+    check_no_other_flatten(&disk).await?;
     daemons::require_reopenable(session, &descendants).await?;
     let data_pool = image::data_pool(&disk.pool, &chain.header).await?;
     let inherited = Demand::copy(&disk, &data_pool, (Counted::WithParents, Some(Counted::Own)));
@@ -74,7 +79,7 @@ pub(super) async fn flatten(session: &Session, name: &LuName) -> Result<Reply> {
         true => mark_for_resync(&disk.pool, &disk.image_id, "a flatten").await?,
         false => disk.mark_for_resync("a flatten").await?,
     }
-    let flattened = copy_from_parent(session, &disk, &data_pool).await?;
+    let flattened = copy_from_parent(session, &disk).await?;
     let header = disk.pool.image_header(&disk.image_id, &[FLATTENING]).await?;
     // Another client's flatten may have finished first.
     if header.head_parent().is_some() {
@@ -102,14 +107,17 @@ pub(super) async fn flatten(session: &Session, name: &LuName) -> Result<Reply> {
 /// The flatten executes in the daemon that holds the image's lock. If the LU moves to another daemon, this function
 /// must restart the flatten itself, so that it can first finish any copyups that the previous daemon left incomplete.
 /// If librbd tries to restart the flatten instead, the new daemon blocklists this command's RADOS client.
-async fn copy_from_parent(session: &Session, disk: &Disk, data_pool: &Pool) -> Result<lusd_ceph::Result<()>> {
+async fn copy_from_parent(session: &Session, disk: &Disk) -> Result<lusd_ceph::Result<()>> {
     let mut passes = 0;
     loop {
         disk.with(OpenMode::ReadOnly, async |image| {
-            // Unfinished copy-ups may belong to a flatten that has no record, such as one of `rbd`. The owner cancels
-            // it by reopening the image, which fences this client. A repeated attempt follows such a change of owner,
-            // and needs no other.
-            if !session.claimed()?.is_repeated && has_interrupted_copyups(image, disk, data_pool).await? {
+            // The owner may still run the flatten of a client that has died. An older owner leaves no note of it, but
+            // unfinished copy-ups. The owner cancels it by reopening the image, which fences this client. A repeated
+            // attempt follows such a change of owner, and needs no other.
+            if !session.claimed()?.is_repeated
+                && (passes == 0 && flatten_requester(disk).await?.is_some()
+                    || has_interrupted_copyups(image).await?)
+            {
                 cancel_in_owner(session, disk).await?;
             }
             Ok(copy_up_all(image, progress("Copying from parent")).await?)
@@ -125,15 +133,37 @@ async fn copy_from_parent(session: &Session, disk: &Disk, data_pool: &Pool) -> R
     }
 }
 
+/// Returns the global ID of the client whose flatten an owner has begun and not completed.
+async fn flatten_requester(disk: &Disk) -> Result<Option<u64>> {
+    let notes = disk.pool.owner_notes(&disk.image_id).await?;
+    Ok(notes.get(OwnerNote::Requester(Maintenance::Flatten)).and_then(|id| id.parse().ok()))
+}
+
+/// Refuses to copy up beside the flatten of a client that is still alive. That client would resume it after a cancellation.
+async fn check_no_other_flatten(disk: &Disk) -> Result<()> {
+    let Some(client) = flatten_requester(disk).await? else { return Ok(()) };
+    // librbd takes an empty notification for a change of the header. A client that has died keeps its watch for 30 s.
+    let reply =
+        disk.pool.notify(&Image::header_object_of(&disk.image_id), Vec::new(), REQUESTER_TIMEOUT).await?;
+    if !reply.acks.iter().any(|ack| ack.watcher.client == client) {
+        return Ok(());
+    }
+    let why = format!(
+        "logical unit {} is being flattened by client.{client}, which is outside LUS; wait until it has finished, or end it",
+        disk.spec
+    );
+    Err(Failure::new(Errno::EBUSY, why))
+}
+
 /// Returns true if a copy-up is unfinished in two scans. One scan would also find the copy-up of a host's write that is
 /// in flight.
-async fn has_interrupted_copyups(image: &Image, disk: &Disk, data_pool: &Pool) -> Result<bool> {
-    let before = BTreeSet::from_iter(image.unfinished_copyups(&disk.pool, data_pool).await?);
+async fn has_interrupted_copyups(image: &Image) -> Result<bool> {
+    let before = BTreeSet::from_iter(image.unfinished_copyups().await?);
     if before.is_empty() {
         return Ok(false);
     }
     sleep(COPYUP_WAIT).await;
-    Ok(image.unfinished_copyups(&disk.pool, data_pool).await?.iter().any(|number| before.contains(number)))
+    Ok(image.unfinished_copyups().await?.iter().any(|number| before.contains(number)))
 }
 
 /// Cancels a flatten that the owner may still run for an interrupted command. If that detached the parent, a host's trim

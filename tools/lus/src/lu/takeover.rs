@@ -16,6 +16,7 @@ use lus_map::{Backend, ClientAddr, LuName, LusMap, change, command};
 use lusd_ceph::{BlocklistEntry, Cluster, Errno};
 
 use super::disk::no_such_lu;
+use super::progress::progress;
 use crate::cli::error::{Failure, Result};
 use crate::cli::output::Reply;
 use crate::cluster::image;
@@ -25,7 +26,8 @@ use crate::cluster::state::Lock;
 /// Lifetime of the blocklist entry. Same as the default for the daemons' own fences (`lus_blocklist_expire`).
 const EXPIRE: Duration = Duration::from_secs(10 * 365 * 86_400);
 
-/// Blocklists the non-LUS client that holds the exclusive lock of an LU's image.
+/// Blocklists the non-LUS client that holds the exclusive lock of an LU's image, and repairs the object map if that client
+/// was in a rollback.
 ///
 /// # Errors
 /// ENOENT; EINVAL for an LU without an image; EROFS for a non-primary mirror; EPERM without `really`, naming the
@@ -54,20 +56,29 @@ pub(super) async fn takeover(session: &Session, name: &LuName, really: bool) -> 
     }
     let addr = fenceable(holder, name)?;
     let repeat = command!("lus lu takeover {} --yes-i-really-mean-it", name);
-    match blocklist_entry(&session.cluster, addr).await? {
+    let reply = match blocklist_entry(&session.cluster, addr).await? {
         Some(entry) if entry.is_permanent() => {
-            Ok(Reply::done(format!("{} is already on the blocklist", label(holder))).note(next(&map, name)))
+            Reply::done(format!("{} is already on the blocklist", label(holder))).note(next(&map, name))
         }
-        Some(entry) => Err(short_lived(holder, &entry, &repeat)),
-        None if !really => Err(confirmation_required(holder, name)),
+        Some(entry) => return Err(short_lived(holder, &entry, &repeat)),
+        None if !really => return Err(confirmation_required(holder, name)),
         None => {
             let reason = format!("{}, not of LUS, had the lock of {name}: taken over", holder.client);
             let note = fence_holder(session, holder, addr, &reason, &repeat).await?;
             let reply =
                 Reply::done(format!("{} is on the blocklist now", label(holder))).note(next(&map, name));
-            Ok(note.into_iter().fold(reply, Reply::note))
+            note.into_iter().fold(reply, Reply::note)
         }
-    }
+    };
+    // A daemon does this too, but another `rbd snap rollback` may come first, and would break the lock itself.
+    session.cluster.wait_for_latest_osdmap().await?;
+    Ok(match pool.repair_rolled_back_map(image_id, progress("Checking object map")).await? {
+        0 => reply,
+        _ => reply.note(format!(
+            "that client was interrupted in a rollback, so the disk mixes old and new data; to complete the rollback: {}",
+            command!("lus lu snap rollback {} SNAPSHOT", name)
+        )),
+    })
 }
 
 /// Blocklists a lock holder permanently, and records that with `reason` for `lus events`. Returns a note if only the

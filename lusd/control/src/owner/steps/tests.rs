@@ -74,8 +74,6 @@ fn previous_holder_is_fenced_before_the_record_is_claimed() {
         let Step::Write(next) = f.next() else { panic!("{:?}", f.next()) };
         assert_eq!((next.lu_epoch, next.version), (Epoch(5), 10));
         f.note_record(Some(next));
-        assert_eq!(f.next(), Step::Refresh, "the fenced client may have changed the image");
-        f.stale = false;
         assert_eq!(f.next(), Step::Break(locker(1)));
     }
 }
@@ -149,8 +147,6 @@ fn takeover_acquires_a_free_image_lock_but_breaks_a_held_one_only_after_its_hold
     f.note_standing(LockerStatus::Abandoned);
     assert_eq!(f.next(), Step::Fence(addr(1)));
     f.note_fenced(fenced(1));
-    assert_eq!(f.next(), Step::Refresh);
-    f.stale = false;
     assert_eq!(f.next(), Step::SeeOsdMap);
     f.osdmap_seen = true;
     assert_eq!(f.next(), Step::Break(locker(1)));
@@ -177,7 +173,7 @@ fn takeover_acquires_a_free_image_lock_but_breaks_a_held_one_only_after_its_hold
 }
 
 #[test]
-fn takeover_asks_a_non_lus_client_to_release_the_lock_and_then_refreshes_the_header() {
+fn takeover_asks_a_non_lus_client_to_release_the_lock() {
     let mut f = Facts { image: Some(GOOD), lockers: Some(vec![locker(1)]), ..ours() };
     assert_eq!(f.next(), Step::LookUp(addr(1)));
     f.note_standing(LockerStatus::Interposed);
@@ -189,12 +185,8 @@ fn takeover_asks_a_non_lus_client_to_release_the_lock_and_then_refreshes_the_hea
     let mut agreed = f.clone();
     agreed.note_standing(LockerStatus::Releasing);
     assert_eq!(agreed.next(), Step::Acquire);
-    agreed.note_acquired();
-    assert_eq!(agreed.next(), Step::Refresh);
 
     f.note_unlocked();
-    assert_eq!(f.next(), Step::Refresh);
-    f.stale = false;
     assert_eq!(f.next(), Step::ListLockers);
     f.lockers = Some(vec![locker(3)]);
     assert_eq!(f.next(), Step::LookUp(addr(3)), "the next locker may be a command");
@@ -242,7 +234,6 @@ struct ModelDaemon {
     facts: Facts,
     /// The epoch of the newest OSD map that the daemon's RADOS client has seen.
     osdmap_epoch: u32,
-    header_epoch: u32,
     foreign: Option<u32>,
 }
 
@@ -260,13 +251,7 @@ impl ModelDaemon {
     fn new(world: &mut World, daemon: &str, me: u32, foreign: Option<u32>) -> Self {
         world.known.insert(me);
         world.up.insert(me);
-        Self {
-            me,
-            facts: Facts::new(holder(daemon, me), true, Epoch(0)),
-            osdmap_epoch: 0,
-            header_epoch: 0,
-            foreign,
-        }
+        Self { me, facts: Facts::new(holder(daemon, me), true, Epoch(0)), osdmap_epoch: 0, foreign }
     }
 
     /// Runs at most `steps` takeover steps.
@@ -347,14 +332,7 @@ impl ModelDaemon {
                 world.record = Some(next.clone());
                 f.note_record(Some(next));
             }
-            Step::Open => {
-                f.image = Some(GOOD);
-                self.header_epoch = world.osdmap;
-            }
-            Step::Refresh => {
-                f.stale = false;
-                self.header_epoch = world.osdmap;
-            }
+            Step::Open => f.image = Some(GOOD),
             Step::ListLockers => f.lockers = Some(world.lock.map(locker).into_iter().collect()),
             Step::LookUp(addr) => f.note_standing(match number(&addr) {
                 n if world.blocklist.contains(&n) => LockerStatus::Fenced,
@@ -379,7 +357,6 @@ impl ModelDaemon {
             }
             Step::Acquire => {
                 assert!(world.lock.is_none_or(|n| n == me));
-                assert_eq!(self.header_epoch, world.osdmap, "the image may have been changed since");
                 world.lock = Some(me);
                 f.acquired = true;
             }

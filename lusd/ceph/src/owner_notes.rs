@@ -1,0 +1,86 @@
+//! The notes that the owners of an LU leave in its image's header, for the next owner and for `lus`.
+//!
+//! They are omap keys that librbd does not know. Unlike image metadata, they are not copied to clones or mirrors.
+
+use crate::{Errno, Image, Maintenance, Pool, ReadOp, Result, WriteOp};
+
+/// The key of a note.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum OwnerNote {
+    /// The ID of the LU as which the image has been served.
+    ServedAs,
+    /// The address of a client outside LUS that has agreed to release the lock, and that librbd may therefore evict.
+    Releasing,
+    /// The global ID of the last client that has requested this operation, until the operation completes.
+    Requester(Maintenance),
+}
+
+const KEYS: [(OwnerNote, &str); 8] = [
+    (OwnerNote::ServedAs, "lus_served_as"),
+    (OwnerNote::Releasing, "lus_releasing"),
+    (OwnerNote::Requester(Maintenance::Flatten), "lus_request_flatten"),
+    (OwnerNote::Requester(Maintenance::Rebuild), "lus_request_rebuild"),
+    (OwnerNote::Requester(Maintenance::Resize), "lus_request_resize"),
+    (OwnerNote::Requester(Maintenance::Migrate), "lus_request_migrate"),
+    (OwnerNote::Requester(Maintenance::Sparsify), "lus_request_sparsify"),
+    (OwnerNote::Requester(Maintenance::Interrupted), "lus_request_interrupted"),
+];
+
+impl OwnerNote {
+    fn key(self) -> &'static str {
+        KEYS.iter().find(|(note, _)| *note == self).map_or("lus_unknown", |(_, key)| key)
+    }
+}
+
+/// The notes of one image, with their values.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct OwnerNotes(pub Vec<(OwnerNote, String)>);
+
+impl OwnerNotes {
+    /// Returns the value of a note.
+    pub fn get(&self, note: OwnerNote) -> Option<&str> {
+        self.0.iter().find(|(key, _)| *key == note).map(|(_, value)| value.as_str())
+    }
+
+    /// Returns whether the client with this entity name, such as `client.4711`, waits for maintenance.
+    pub fn is_requester(&self, name: &str) -> bool {
+        let id = name.strip_prefix("client.");
+        self.0
+            .iter()
+            .any(|(note, value)| matches!(note, OwnerNote::Requester(_)) && id == Some(value.as_str()))
+    }
+}
+
+impl Pool {
+    /// Reads the notes of an image.
+    ///
+    /// # Errors
+    /// ENOENT for a missing image.
+    pub async fn owner_notes(&self, image_id: &str) -> Result<OwnerNotes> {
+        let read = ReadOp::new().omap_vals_by_keys(KEYS.map(|(_, key)| key));
+        let omap = self.read(&Image::header_object_of(image_id), read).await?.omap;
+        let value = |key: &str| Some(String::from_utf8_lossy(omap.get(key)?).into_owned());
+        Ok(OwnerNotes(KEYS.iter().filter_map(|(note, key)| Some((*note, value(key)?))).collect()))
+    }
+
+    /// Sets a note.
+    ///
+    /// # Errors
+    /// ENOENT for a missing image.
+    pub async fn set_owner_note(&self, image_id: &str, note: OwnerNote, value: &str) -> Result<()> {
+        let write = WriteOp::new().assert_exists().omap_set([(note.key(), value.to_owned())]);
+        self.write(&Image::header_object_of(image_id), write).await.map(drop)
+    }
+
+    /// Removes a note if it still has `value`.
+    ///
+    /// # Errors
+    /// ENOENT for a missing image.
+    pub async fn remove_owner_note(&self, image_id: &str, note: OwnerNote, value: &str) -> Result<()> {
+        let write = WriteOp::new().omap_cmp_eq(note.key(), value.to_owned()).omap_rm_keys([note.key()]);
+        match self.write(&Image::header_object_of(image_id), write).await {
+            Err(error) if error.errno() != Errno::ECANCELED => Err(error),
+            _ => Ok(()),
+        }
+    }
+}
