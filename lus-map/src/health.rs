@@ -49,6 +49,10 @@ pub use self::reports::DaemonReports;
 /// for a planned change of owner (a handover) that uses its full timeout.
 pub const SERVE_GRACE: Duration = Duration::from_secs(35);
 
+/// How long an LU must stay unserved before it is reported, once [`SERVE_GRACE`] is over. Its owner may only be reopening
+/// the image.
+pub const REOPEN_TIME: Duration = Duration::from_secs(3);
+
 /// The severity of a health check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Severity {
@@ -203,15 +207,21 @@ fn no_leader(map: &LusMap) -> Option<HealthCheck> {
 
 fn flag_set(map: &LusMap) -> Option<HealthCheck> {
     let set: Vec<&str> = map.meta().flags.iter().map(String::as_str).collect();
-    let summary = format!("{} flag(s) set", set.join(","));
-    let help = |name: &&str| match name.parse::<Flag>() {
+    let (upgrades, flags): (Vec<&str>, Vec<&str>) =
+        set.iter().partition(|name| upgrade::level_of(name).is_some());
+    let parts = [
+        (!flags.is_empty()).then(|| format!("{} flag(s) set", flags.join(","))),
+        (!upgrades.is_empty()).then(|| "an upgrade is in progress".to_owned()),
+    ];
+    let summary = Vec::from_iter(parts.into_iter().flatten()).join("; ");
+    let help = |name: &&str| {
+        match name.parse::<Flag>() {
         Ok(flag) => format!("{flag}: {}; to clear the flag, run: lus unset {flag}", flag.help()),
         Err(_) if upgrade::level_of(name).is_some() => {
-            format!(
-                "{name}: new features are disabled so that daemons can be downgraded; when done, run: lus upgrade finish"
-            )
+            "upgrade: new features are disabled so that daemons can be downgraded; when done, run: lus upgrade finish".to_owned()
         }
         Err(_) => format!("{name}: set by a newer version"),
+    }
     };
     let detail = set.iter().map(|name| Detail::new(Subject::Flag((*name).to_owned()), help(name)));
     let check = HealthCheck::from_details(Code::FlagSet, detail.collect())?;

@@ -633,6 +633,7 @@ impl Running {
         let (maps, reconciler) = (self.plane.map_watch().maps(), self.plane.reconciler());
         let (overview_sender, overview) = watch::channel(String::new());
         let reporter = MgrReporter {
+            store: store.clone(),
             records: RecordStore::new(store.objects()),
             logins: LoginStore::new(store.objects()),
             maps: maps.clone(),

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use lus_map::health::code::{CLOCK_KEY, ID_KEY, IO_KEY, IoRates, NOT_NATIVE_KEY, STATUS_KEY};
+use lus_map::health::code::{CLOCK_KEY, EPOCH_KEY, ID_KEY, IO_KEY, IoRates, NOT_NATIVE_KEY, STATUS_KEY};
 use lus_map::health::overview::OVERVIEW_KEY;
 use lus_map::liveness::connectivity::{LINKS_KEY, Links};
 use lus_map::{Code, DaemonId, Epoch, HealthSubject, LusMap};
@@ -159,7 +159,7 @@ pub async fn report(cluster: Cluster, sources: Sources) {
         let health_checks = service.block.health_checks.report().with_names(&maps.borrow());
         let status = [
             (ID_KEY, id.to_string()),
-            ("map_epoch", epoch.borrow().to_string()),
+            (EPOCH_KEY, epoch.borrow().to_string()),
             ("units_serving", serving.to_string()),
             ("units_waiting", waiting.to_string()),
             ("leader", if leads.borrow().is_some() { "true" } else { "false" }.to_owned()),

@@ -105,6 +105,15 @@ class Test(unittest.TestCase):
         self.overview["daemons"][1]["state"] = "down"
         self.assertEqual(list(self.after(10, "a", "b", leads="a")), ["LUS_DAEMON_CAPS"])
 
+    def test_the_report_of_an_earlier_instance_says_nothing_about_a_restarted_daemon(self):
+        self.troubles["b"] = [{"code": "LUS_LU_SILENT", "text": "x"}]
+        self.after(10, "a", "b", leads="a")
+        self.module.statuses["lus", "b"]["map_epoch"] = "9"
+        self.overview["daemons"][1]["up_from"] = 12
+        self.assertEqual([self.after(seconds, "a", leads="a") for seconds in (5, 40)], [{}, {}])
+        self.overview["daemons"][1]["up_from"] = 9
+        self.assertEqual(list(self.after(5, "a", leads="a")), ["LUS_DAEMON_SILENT"])
+
     def test_a_problem_that_both_daemons_report_counts_once_unless_it_is_their_own(self):
         self.troubles = {name: [{"code": code, "text": "x"} for code in ("LUS_TLS_KEY_MISSING", "LUS_DAEMON_LOG")] for name in "ab"}
         shown = self.after(10, "a", "b", leads="a")

@@ -20,7 +20,7 @@ const FLAG: &str = "upgrade-from-";
 const FIRST_WRITER: u32 = 2;
 
 /// Parses the writer level (map format version) from an `upgrade-from-N` flag. Returns `None` for other flags.
-pub(crate) fn level_of(flag: &str) -> Option<u32> {
+pub fn level_of(flag: &str) -> Option<u32> {
     flag.strip_prefix(FLAG)?.parse().ok()
 }
 

@@ -201,6 +201,26 @@ mod tests {
     }
 
     #[test]
+    fn report_of_an_earlier_instance_or_a_former_owner_is_dropped() {
+        let map = with_units(&map_of(&["b"]), 1);
+        let map = crate::testing::registered(&map, "a", crate::testing::addr("a"));
+        let (name, b) = (map.lu(&lu(1)).unwrap().name(), crate::testing::id("b"));
+        let move_to = |map: &LusMap, to| {
+            crate::testing::then(map, 0, |map, origin| crate::change::lu::move_to(map, origin, &name, to))
+        };
+        let a = crate::testing::id("a");
+        let on_a = move_to(&map, &a);
+        let back = move_to(&on_a, &b);
+        let left = |map: &LusMap, epoch| {
+            let reports = from_a(vec![report(Code::LuNotServed, 1, "x")]);
+            reports.without_outdated(map, &[("a".to_owned(), epoch)].into()).all().count()
+        };
+        assert_eq!(left(&on_a, on_a.epoch()), 1);
+        assert_eq!(left(&on_a, crate::Epoch(map.epoch().0 - 1)), 0, "an earlier instance");
+        assert_eq!((left(&back, on_a.epoch()), left(&back, back.epoch())), (0, 1));
+    }
+
+    #[test]
     fn problem_that_several_daemons_report_counts_once_unless_it_is_their_own() {
         let host =
             |name: &str| HealthSubject::Host { initiator: name.to_owned(), target: None, key: String::new() };

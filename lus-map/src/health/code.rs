@@ -15,6 +15,8 @@ pub const STATUS_KEY: &str = "troubles";
 /// Key of the daemon's ID in its status in Ceph's service map. The name of the service map entry may differ from that
 /// ID.
 pub const ID_KEY: &str = "lus_id";
+/// Key of the map epoch that the daemon has applied, in its status in Ceph's service map.
+pub const EPOCH_KEY: &str = "map_epoch";
 /// Key of the daemon's current time in its status in Ceph's service map. The value is in microseconds since the Unix
 /// epoch.
 pub const CLOCK_KEY: &str = "clock";
@@ -96,6 +98,9 @@ codes! {
     DaemonKey "LUS_DAEMON_KEY" Warn, "1 daemon has a key that the monitors refuse", "{} daemons have keys that the monitors refuse",
         "a daemon's key is refused, missing or unreadable; the daemon keeps running on its old key for a few hours", "update the daemon's keyring with the \
          output of lus daemon auth ID -o -; under cephadm, restart its container when it is ok to stop";
+    DaemonSecrets "LUS_DAEMON_SECRETS" Warn, "1 daemon cannot read the secrets", "{} daemons cannot read the secrets",
+        "a daemon cannot read the CHAP secrets and NVMe keys; it keeps using the old ones, and refuses hosts that were added since",
+        "fix the cause that lus health detail names; the daemon keeps retrying";
     DaemonTurn "LUS_DAEMON_TURN" Warn, "1 daemon is waiting to restart", "{} daemons are waiting to restart",
         "a daemon must restart to use its new key or capabilities, but has waited several minutes for a safe time to restart", "start the daemon named by lus health \
          detail; if the nofailover flag is set, run lus unset nofailover";
@@ -173,7 +178,10 @@ codes! {
         "the daemon that owns a logical unit is about to serve it, or is waiting for the image's exclusive lock", "wait until the daemon serves the logical unit";
     LuSilent "LUS_LU_SILENT" Err, "1 logical unit is waiting for RADOS", "{} logical units are waiting for RADOS",
         "I/O to a logical unit does not complete: its pool, or one of the pool's placement groups, does not respond", "find the affected OSDs with ceph \
-         health detail, and bring them back up";
+         health detail, and bring them back up; if Ceph is healthy and the image has no rbd_qos_* limit, restart the disk's owner";
+    LuHung "LUS_LU_HUNG" Err, "1 logical unit hangs in librbd", "{} logical units hang in librbd",
+        "I/O to a logical unit does not complete, although Ceph promptly answers its owner for the same objects", "restart the \
+         disk's owner, and report the bug";
     LuErrors "LUS_LU_ERRORS" Warn, "1 logical unit returns I/O errors", "{} logical units return I/O errors",
         "hosts get medium errors from a logical unit: its data cannot be read or written, or was partly erased", "see lus health detail for the cause, \
          and ceph health detail for damaged data";

@@ -56,7 +56,7 @@ impl Detail {
     }
 
     /// The LU that this health line is about. `None` for other subjects, and for lines that a daemon reported.
-    pub(super) fn inferred_lu(&self) -> Option<LuId> {
+    pub fn inferred_lu(&self) -> Option<LuId> {
         match (&self.subject, &self.reported_by) {
             (Subject::Lu(id), None) => Some(*id),
             _ => None,

@@ -53,6 +53,8 @@ pub struct DaemonSummary {
     pub id: String,
     /// `up`, `down`, or `retired` after a clean shutdown.
     pub state: &'static str,
+    /// The epoch at which the instance registered. A report with an older epoch is from an earlier instance.
+    pub up_from: u64,
     /// The `lusd` version.
     pub version: String,
     /// The hostname of the daemon's node.
@@ -93,6 +95,7 @@ impl Overview {
                 InstanceState::Down { .. } => "down",
                 InstanceState::Retired { .. } => "retired",
             },
+            up_from: daemon.up_from.0,
             version: daemon.version.clone(),
             hostname: daemon.hostname.clone(),
             lus: owned.get(&daemon.id).copied().unwrap_or(0),
@@ -146,8 +149,8 @@ mod tests {
             serde_json::json!({
                 "term": 1, "epoch": 7, "pool": ".lus", "flags": [],
                 "daemons": [
-                    {"id": "a", "state": "up", "version": "1", "hostname": "host", "lus": 2},
-                    {"id": "b", "state": "down", "version": "1", "hostname": "host", "lus": 0},
+                    {"id": "a", "state": "up", "up_from": 2, "version": "1", "hostname": "host", "lus": 2},
+                    {"id": "b", "state": "down", "up_from": 3, "version": "1", "hostname": "host", "lus": 0},
                 ],
                 "num_targets": 0, "num_hosts": 0, "num_luns": 0, "num_lus": 2,
                 "checks": [{

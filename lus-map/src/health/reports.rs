@@ -6,7 +6,7 @@ use crate::Schedule;
 use crate::health::code::{Code, Report, ReportedCheck};
 use crate::health::{Detail, HealthCheck, Subject};
 use crate::map::LusMap;
-use crate::value::id::{DaemonId, LuId};
+use crate::value::id::{DaemonId, Epoch, LuId};
 
 /// The daemons' own health reports, and the daemons that did not respond or have clock skew.
 #[derive(Debug, Clone, Default)]
@@ -30,6 +30,26 @@ impl DaemonReports {
                 report.troubles.retain(is_about_reporter);
                 report.more = 0;
             }
+        }
+        self
+    }
+
+    /// Discards the problems that `map` has ended. A report takes seconds to arrive, and outlives its instance. `epochs`
+    /// has the epoch of each report.
+    pub fn without_outdated(mut self, map: &LusMap, epochs: &BTreeMap<String, Epoch>) -> Self {
+        for daemon in map.daemons().filter(|daemon| daemon.state.is_up()) {
+            let id = daemon.id.as_str();
+            let (Some(report), Some(epoch)) = (self.reports.get_mut(id), epochs.get(id)) else { continue };
+            // An instance has the epoch 0 until it has applied its first map.
+            if (Epoch(1)..daemon.up_from).contains(epoch) {
+                report.troubles.retain(is_about_reporter);
+                report.more = 0;
+            }
+            report.troubles.retain(|it| {
+                let placement = it.lu().and_then(|lu| map.placement(&lu));
+                !(is_about_service(it)
+                    && placement.is_some_and(|at| at.owner != daemon.id && *epoch < at.since))
+            });
         }
         self
     }
@@ -91,8 +111,22 @@ impl DaemonReports {
 
     /// Whether a daemon reports that I/O to the LU does not complete.
     pub fn is_stalled(&self, lu: LuId) -> bool {
-        self.for_lu(lu).any(|(_, reported)| reported.code == Code::LuSilent.name())
+        self.for_lu(lu)
+            .any(|(_, it)| matches!(Code::from_name(&it.code), Some(Code::LuSilent | Code::LuHung)))
     }
+
+    /// Whether a daemon reports that it fails to open the LU.
+    pub fn is_unserved(&self, lu: LuId) -> bool {
+        self.for_lu(lu).any(|(_, reported)| is_about_service(reported))
+    }
+}
+
+/// Whether a problem says that the reporting daemon fails to open an LU.
+fn is_about_service(reported: &ReportedCheck) -> bool {
+    matches!(
+        Code::from_name(&reported.code),
+        Some(Code::LuNotServed | Code::LuQuarantined | Code::ForeignHolder | Code::ImageMissing)
+    )
 }
 
 /// Whether a problem is the reporting daemon's own. tools/mgr/lus/checks.py has the same rule.

@@ -19,6 +19,7 @@
 #![forbid(unsafe_code)]
 
 mod activity;
+mod changes;
 mod commit;
 mod confirm;
 mod error;
@@ -45,6 +46,7 @@ mod store;
 mod watch;
 
 pub use activity::{ActivityReplies, ActivityReporter};
+pub use changes::MapChanges;
 pub use commit::{Commit, Committed, NotifyOutcome, PendingNotify, Updated};
 pub use confirm::DeferredConfirmation;
 pub use error::StoreError;

@@ -12,9 +12,9 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use lus_map::health::overview::Overview;
-use lus_map::health::{Observations, assemble, unserved};
+use lus_map::health::{Detail, Observations, REOPEN_TIME, assemble, unserved};
 use lus_map::{Iqn, LuId, LuRecord, LusMap, Timestamp};
-use lus_map_store::{LoginStore, RecordStore, StoreError};
+use lus_map_store::{LoginStore, MapStore, RecordStore, StoreError};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -36,6 +36,8 @@ const READ_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The task that computes the cluster health overview for Ceph's manager while this daemon is the leader.
 pub struct MgrReporter {
+    /// Storage of the LUS map.
+    pub store: MapStore,
     /// Access to the LUs' ownership records in RADOS.
     pub records: RecordStore,
     /// The record of which hosts are logged in to which daemons.
@@ -53,6 +55,8 @@ impl MgrReporter {
     /// this daemon is not the leader.
     pub async fn run(mut self, overview_tx: watch::Sender<String>) {
         let (mut seen, mut read_at) = (Observations::default(), Instant::now());
+        // The map that was read after `seen`.
+        let mut basis = self.maps.borrow().clone();
         while !overview_tx.is_closed() {
             if self.leads.borrow().is_none() {
                 seen = Observations::default();
@@ -62,23 +66,43 @@ impl MgrReporter {
                 }
                 read_at = Instant::now();
             }
-            let map = self.maps.borrow().clone();
             if read_at <= Instant::now() {
                 read_at = Instant::now() + READ_INTERVAL;
-                match tokio::time::timeout(READ_TIMEOUT, self.read(&map)).await {
-                    Ok(Ok(new)) => seen = new,
+                match tokio::time::timeout(READ_TIMEOUT, self.observe()).await {
+                    Ok(Ok(new)) => (seen, basis) = new,
                     Ok(Err(error)) => debug!(%error, "cannot read the records for the manager"),
                     Err(_) => debug!("timed out reading the records for the manager"),
                 }
             }
+            let map = std::cmp::max_by_key(basis.clone(), self.maps.borrow().clone(), |map| map.epoch());
+            let state =
+                |map: &LusMap, id| (map.lu(&id).map(|lu| lu.released), map.placement(&id).map(|at| at.since));
+            seen.unserved
+                .retain(|line| line.inferred_lu().is_none_or(|id| state(&map, id) == state(&basis, id)));
             let overview = Overview::new(&map, &self.pool, &assemble(&map, &seen, now()));
             overview_tx.send_replace(serde_json::to_string(&overview).unwrap_or_default());
             tokio::time::sleep(CHECK_INTERVAL).await;
         }
     }
 
-    async fn read(&self, map: &LusMap) -> Result<Observations, StoreError> {
-        let ids: Vec<LuId> = map.lus().map(|lu| lu.id).take(RECORDS_MAX).collect();
+    /// Returns the observations with a map that was read after them. They stay in Ceph's health for [`READ_INTERVAL`], so a
+    /// finding counts only if a second read confirms it.
+    async fn observe(&self) -> Result<(Observations, Arc<LusMap>), StoreError> {
+        let ids = Vec::from_iter(self.maps.borrow().lus().map(|lu| lu.id).take(RECORDS_MAX));
+        let (first, map) = self.read(&ids).await?;
+        let time = now();
+        if assemble(&map, &first, time) == assemble(&map, &Observations::default(), time) {
+            return Ok((first, map));
+        }
+        tokio::time::sleep(REOPEN_TIME).await;
+        let ids = Vec::from_iter(first.unserved.iter().filter_map(Detail::inferred_lu));
+        let (mut second, map) = self.read(&ids).await?;
+        second.silent_commands.retain(|client| first.silent_commands.contains(client));
+        Ok((second, map))
+    }
+
+    async fn read(&self, ids: &[LuId]) -> Result<(Observations, Arc<LusMap>), StoreError> {
+        let map = self.maps.borrow().clone();
         let mut records: Vec<(LuId, Option<LuRecord>)> = Vec::with_capacity(ids.len());
         for part in ids.chunks(READ_PARALLEL) {
             let mut reads = JoinSet::new();
@@ -93,12 +117,9 @@ impl MgrReporter {
         let targets: Vec<Iqn> = map.targets().map(|target| target.iqn.clone()).collect();
         let logins = self.logins.read_with_sessions(&targets).await?;
         let silent_commands = self.records.interrupted(map.lus()).await?;
-        Ok(Observations {
-            unserved: unserved(map, records, now()),
-            logins,
-            silent_commands,
-            ..Observations::default()
-        })
+        let map = self.store.latest().await?;
+        let unserved = unserved(&map, records, now());
+        Ok((Observations { unserved, logins, silent_commands, ..Observations::default() }, map))
     }
 }
 

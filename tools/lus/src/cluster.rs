@@ -12,4 +12,5 @@ pub(crate) mod protection;
 pub(crate) mod session;
 pub(crate) mod state;
 pub(crate) mod stored_chap;
+pub(crate) mod survey;
 mod unconfirmed;

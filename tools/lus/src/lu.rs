@@ -38,6 +38,7 @@ mod resize;
 mod rm;
 mod rollback;
 mod schedule;
+mod service;
 mod shape;
 mod snap;
 mod step;
@@ -203,10 +204,11 @@ const FLATTEN_EXAMPLES: &str = "Examples:\
 
 const LS_EXAMPLES: &str = "OWNER is the daemon that is assigned to serve the disk. STATE is one of:\
  \n\n    serving    the owner daemon is serving the disk normally\
- \n    stalled    the owner daemon has the disk open, but the disk's pool is not responding\
+ \n    stalled    the owner daemon has the disk open, but its I/O does not complete\
  \n    silent     the owner daemon is recorded as serving the disk, but is not responding\
  \n    opening    the owner daemon is opening the image, waiting for its lock, or unable to open it\
  \n               (see `lus health detail`)\
+ \n    missing    the disk's image or pool no longer exists\
  \n    moving     the disk is being handed over from one daemon to another\
  \n    takeover   the daemon that served the disk has failed, and the new owner is taking over\
  \n    released   not served: taken offline with `lus lu release`, or not yet opened by its new owner\

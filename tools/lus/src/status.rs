@@ -14,6 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 
 use clap::Args;
+use lus_map::change::upgrade;
 use lus_map::health::code::{Code, IoRates};
 use lus_map::health::{Subject, status};
 use lus_map::{DaemonId, DaemonInstance, HealthCheck, Leader, LusMap};
@@ -151,7 +152,8 @@ impl Status {
             leader.unwrap_or_default()
         );
         if !self.flags.is_empty() {
-            let _ = writeln!(text, "          flags {}", self.flags.join(","));
+            let shown = self.flags.iter().map(|flag| upgrade::level_of(flag).map_or(&**flag, |_| "upgrade"));
+            let _ = writeln!(text, "          flags {}", Vec::from_iter(shown).join(","));
         }
         for (reason, native::Fallback { description, daemons }) in &self.fallbacks {
             let daemons = names(daemons.iter().map(String::as_str));

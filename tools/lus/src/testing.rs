@@ -81,5 +81,6 @@ pub(crate) fn facts(state: State) -> Facts {
         locks: Vec::new(),
         copy: false,
         unresponsive_pool: None,
+        is_changing: false,
     }
 }

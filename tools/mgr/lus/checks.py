@@ -77,17 +77,23 @@ def find(reports: List[Report], known: Optional[Known], patient: bool, behind_s:
     for report in reports:
         if report.fresh:
             _of_daemon(checks, report, behind_s, reporters)
-        elif overview is not None and _is_up(overview, report.id):
+        elif overview is not None and _is_up(overview, report.id) and not _is_of_earlier_instance(report, overview):
             _add(checks, "LUS_DAEMON_SILENT", False, f"lus.{report.id} has stopped reporting")
     return checks
 
 
 def _believed(report: Report, overview: Overview) -> Report:
-    """A daemon that is down is believed only about itself and the map, as in lus-map/src/health/reports.rs."""
-    if not any(daemon.get("id") == report.id and daemon.get("state") != "up" for daemon in overview.get("daemons", [])):
+    """An instance that has ended is believed only about itself and the map, as in lus-map/src/health/reports.rs."""
+    is_down = any(daemon.get("id") == report.id and daemon.get("state") != "up" for daemon in overview.get("daemons", []))
+    if not is_down and not _is_of_earlier_instance(report, overview):
         return report
     own = [one for one in report.troubles if str(one.get("code")).startswith(("LUS_DAEMON_", "LUS_MAP_"))]
     return report._replace(troubles=[one for one in own if one["code"] != "LUS_DAEMON_LINK" and not one.get("lu")], more=0)
+
+
+def _is_of_earlier_instance(report: Report, overview: Overview) -> bool:
+    """Whether the daemon has restarted, and the leader's report of that has arrived before the daemon's own."""
+    return any(daemon.get("id") == report.id and 0 < report.epoch < daemon.get("up_from", 0) for daemon in overview.get("daemons", []))
 
 
 def _is_up(overview: Overview, name: str) -> bool:

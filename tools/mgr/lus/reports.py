@@ -24,6 +24,8 @@ class Report(NamedTuple):
     ahead_s: Optional[float]
     # Whether the daemon still reports.
     fresh: bool
+    # The map epoch that the daemon has applied, or 0 if unknown.
+    epoch: int = 0
 
 
 def parsed(text: Any) -> Dict[str, Any]:
@@ -67,5 +69,6 @@ class Reader:
             troubles = [one for one in report.get("troubles", []) if isinstance(one, dict)]
             overview = parsed(status.get("overview")) or None
             leads = status.get("leader") == "true"
-            reports.append(Report(name, troubles, int(report.get("more", 0)), overview, leads, clock.ahead_s, fresh))
+            epoch = int(status["map_epoch"]) if status.get("map_epoch", "").isdigit() else 0
+            reports.append(Report(name, troubles, int(report.get("more", 0)), overview, leads, clock.ahead_s, fresh, epoch))
         return reports

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use lus_map::change::lu::{FoundImage, record_names};
+use lus_map::operation::Operation;
 use lus_map::{Backend, Code, DaemonId, HealthSubject, ImageSpec, Lu, LuId, LuName, LusMap, advice, command};
 use lusd_ceph::{Cluster, Error, ImageLocation, Pool, TrashSource};
 use tokio::task::JoinSet;
@@ -136,11 +137,12 @@ struct LuImage {
 
 /// The result of scanning one pool namespace.
 struct ScanResult {
-    found: Vec<FoundImage>,
+    /// Each image, with the name that its LU had before the scan.
+    found: Vec<(LuName, FoundImage)>,
     /// True if the map has an outdated image name, or lacks the pool ID, for one of this daemon's LUs.
     map_outdated: bool,
-    /// For each LU placed on this daemon, the problem with its image, if any.
-    problems: Vec<(LuId, Option<String>)>,
+    /// Each LU placed on this daemon as it was before the scan, with the problem of its image, if any.
+    problems: Vec<(Arc<Lu>, Option<String>)>,
     /// The description of an unsafe pool option, from [`unsafe_pool_option`].
     unsafe_option: Option<String>,
 }
@@ -183,7 +185,8 @@ async fn scan_namespace(cluster: Cluster, units: Vec<LuImage>) -> lusd_ceph::Res
             && let Ok(image) = ImageSpec::new(pool.name(), pool.namespace(), name)
         {
             scan.map_outdated |= unit.here && (image != unit.image || unit.lu.pool_id.is_none());
-            scan.found.push(FoundImage { lu: unit.lu.id, image_id: unit.image_id.clone(), image, pool_id });
+            let found = FoundImage { lu: unit.lu.id, image_id: unit.image_id.clone(), image, pool_id };
+            scan.found.push((unit.lu.name(), found));
         }
         if !unit.here {
             continue;
@@ -205,7 +208,7 @@ async fn scan_namespace(cluster: Cluster, units: Vec<LuImage>) -> lusd_ceph::Res
             }),
             (None, _) => None,
         };
-        scan.problems.push((unit.lu.id, seen));
+        scan.problems.push((unit.lu, seen));
     }
     Ok(scan)
 }
@@ -306,7 +309,14 @@ impl ChangeReporter {
         if scan.map_outdated {
             self.rename(shared, &scan.found).await;
         }
-        for (lu, seen) in scan.problems {
+        // A `lus` command may have trashed, migrated or removed an image during the scan.
+        let has_problems = scan.problems.iter().any(|(_, seen)| seen.is_some());
+        let latest = if has_problems { shared.store.latest().await.ok() } else { None };
+        for (scanned, seen) in scan.problems {
+            let lu = scanned.id;
+            if seen.is_some() && latest.as_ref().is_none_or(|map| !is_change_external(&scanned, map)) {
+                continue;
+            }
             let renamed = || {
                 let (_, old) = self.renamed.get(&lu)?;
                 Some(format!(
@@ -331,22 +341,42 @@ impl ChangeReporter {
     }
 
     /// Records the current image names in the map.
-    async fn rename(&mut self, shared: &Shared, all: &[FoundImage]) {
-        let before = shared.maps.borrow().clone();
+    async fn rename(&mut self, shared: &Shared, all: &[(LuName, FoundImage)]) {
         for step in all.chunks(BATCH_MAX) {
-            let updated = match shared.store.update(|map, origin| record_names(map, origin, step)).await {
+            let mut external = Vec::new();
+            let update = shared.store.update(|map, origin| {
+                let current = still_current(step, map);
+                let lus = current.iter().filter_map(|it| map.lu(&it.lu));
+                external = lus.filter(|lu| !is_being_renamed(lu)).map(|lu| (lu.id, lu.name())).collect();
+                record_names(map, origin, &current)
+            });
+            let updated = match update.await {
                 Ok(updated) => updated,
                 Err(error) => return warn!(%error, "cannot update image names in the map"),
             };
-            for unit in step {
-                let names = (before.lu(&unit.lu).map(Lu::name), updated.map.lu(&unit.lu).map(Lu::name));
-                if let (Some(old), Some(new)) = names
-                    && old != new
-                {
+            for (id, old) in external {
+                if let Some(new) = updated.map.lu(&id).map(Lu::name).filter(|new| *new != old) {
                     info!(%old, %new, "renamed");
-                    self.renamed.insert(unit.lu, (Instant::now(), old));
+                    self.renamed.insert(id, (Instant::now(), old));
                 }
             }
         }
     }
+}
+
+fn is_being_renamed(lu: &Lu) -> bool {
+    lu.operations.iter().any(|running| running.operation == Operation::Rename.name())
+}
+
+/// Whether no `lus` command explains a problem with the image of `scanned`. `latest` was read after the scan.
+fn is_change_external(scanned: &Lu, latest: &LusMap) -> bool {
+    latest.lu(&scanned.id).is_some_and(|lu| {
+        (&lu.backend, lu.released, &lu.migration) == (&scanned.backend, scanned.released, &scanned.migration)
+    })
+}
+
+/// Leaves out the LUs that were renamed since the scan began, because the scan may have seen their previous names.
+fn still_current(found: &[(LuName, FoundImage)], map: &LusMap) -> Vec<FoundImage> {
+    let current = found.iter().filter(|(name, it)| map.lu(&it.lu).is_some_and(|lu| lu.name() == *name));
+    current.map(|(_, it)| it.clone()).collect()
 }

@@ -15,7 +15,7 @@ use super::response::ApiResponse;
 use crate::access::target::no_such_target;
 use crate::cli::error::{Failure, Result};
 use crate::cluster::session::Session;
-use crate::cluster::state::State;
+use crate::cluster::survey::Survey;
 
 /// Parses an IQN from a path parameter.
 ///
@@ -100,10 +100,12 @@ pub(super) async fn disks(session: &Session, fields: &Fields) -> Result<ApiRespo
 pub(super) async fn disk(session: &Session, name: &LuName) -> Result<ApiResponse> {
     let map = session.map().await?;
     let found = rbd_lus(&map).find(|(lu, _)| lu.name() == *name);
-    let (lu, image) = found.ok_or_else(|| Failure::not_found(format!("no such logical unit {name}")))?;
+    let unknown = || Failure::not_found(format!("no such logical unit {name}"));
+    let (lu, image) = found.ok_or_else(unknown)?;
     let mut json = config::disk(lu, image);
-    let state = State::of(&map, lu, session.record(&lu.id).await?.as_ref());
-    json["status"] = json!({"state": state.to_string()});
+    let survey = Survey::take(session, &map, Some(&[lu.id])).await?;
+    let (_, facts) = survey.lu(&lu.id).ok_or_else(unknown)?;
+    json["status"] = json!({"state": facts.state.to_string()});
     Ok(ApiResponse::data(json))
 }
 

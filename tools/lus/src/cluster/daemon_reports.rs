@@ -6,9 +6,9 @@
 use std::collections::{BTreeMap, HashMap};
 
 pub(crate) use lus_map::health::DaemonReports;
-use lus_map::health::code::{CLOCK_KEY, ID_KEY, Report, STATUS_KEY};
+use lus_map::health::code::{CLOCK_KEY, EPOCH_KEY, ID_KEY, Report, STATUS_KEY};
 use lus_map::liveness::connectivity::{LINKS_KEY, Links};
-use lus_map::{ClientAddr, DaemonId, LusMap};
+use lus_map::{ClientAddr, DaemonId, Epoch, LusMap};
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -44,6 +44,7 @@ pub(crate) async fn fetch(session: &Session, map: &LusMap) -> DaemonReports {
     };
     DaemonReports { silent, unnamed, reports: reports_of(&status), clocks: clocks_of(&status) }
         .distrusting_down_daemons(map)
+        .without_outdated(map, &epochs_of(&status))
 }
 
 /// Finds the daemons that are up in `map` but whose RADOS client is not among the `clients` that answered the notify.
@@ -99,6 +100,14 @@ fn reports_of(json: &Value) -> BTreeMap<String, Report> {
         Some((id.to_owned(), serde_json::from_str(report).ok()?))
     });
     reports.collect()
+}
+
+/// Parses the epoch that each daemon had applied when it reported. A daemon that is still starting has none.
+fn epochs_of(json: &Value) -> BTreeMap<String, Epoch> {
+    let epochs = daemons_of(json).filter_map(|(id, entry)| {
+        Some((id.to_owned(), Epoch(entry["status"][EPOCH_KEY].as_str()?.parse().ok()?)))
+    });
+    epochs.collect()
 }
 
 /// Parses the state of each daemon's connections to the other daemons from `ceph service status`.

@@ -4,15 +4,14 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use lus_map::{Backend, Lu, LuRecord, LusMap};
-use lusd_ceph::Pool;
+use lus_map::{Backend, Lu, LuId, LuRecord, LusMap};
+use lusd_ceph::{Errno, Pool};
 use tokio::task::JoinSet;
 
 use super::image;
 use super::pool_timeout::PoolTimeout;
 use super::state::{Lock, State};
 use crate::cli::error::{Failure, Result};
-use crate::cluster::daemon_reports::{self, DaemonReports};
 use crate::cluster::session::Session;
 
 /// Number of LUs inspected concurrently. Each takes two or three small reads.
@@ -33,6 +32,8 @@ pub(crate) struct Facts {
     pub(crate) copy: bool,
     /// The name of the image's pool if it did not respond. The size and locks are then unknown.
     pub(crate) unresponsive_pool: Option<String>,
+    /// True if the LU's entries in the map changed during each inspection, so that the fields may contradict each other.
+    pub(crate) is_changing: bool,
 }
 
 impl Facts {
@@ -43,32 +44,21 @@ impl Facts {
     }
 }
 
-/// Collects the status of all LUs in `map`, in map order, and corrects each LU's state using the daemons' health
-/// reports, for example when its I/O is stalled.
-///
-/// # Errors
-/// As [`gather`].
-pub(crate) async fn gather_with_reports(
-    session: &Session,
-    map: &Arc<LusMap>,
-) -> Result<(Vec<Facts>, DaemonReports)> {
-    let (facts, reports) = tokio::join!(gather(session, map), daemon_reports::fetch(session, map));
-    let mut facts = facts?;
-    for (lu, facts) in map.lus().zip(&mut facts) {
-        facts.state = facts.state.with_reports(map, lu, &reports);
-    }
-    Ok((facts, reports))
-}
-
-/// Collects the status of all LUs in `map`, in map order.
+/// Collects the status of the LUs `ids` of `map`. A [`Survey`](super::survey::Survey) adds the daemons' reports, and
+/// copes with a map that changes meanwhile.
 ///
 /// # Errors
 /// Errors from reading the LUs' ownership records. An unreadable image is no error; it shows in the returned status.
-async fn gather(session: &Session, map: &Arc<LusMap>) -> Result<Vec<Facts>> {
-    let pools = pools(session, map).await;
-    let mut found: Vec<Option<Facts>> = vec![None; map.lus().count()];
-    let mut running = JoinSet::new();
-    for (index, lu) in map.lus().enumerate() {
+pub(super) async fn gather(
+    session: &Session,
+    map: &Arc<LusMap>,
+    ids: &[LuId],
+    timeouts: &mut PoolTimeouts,
+) -> Result<Vec<(LuId, Facts)>> {
+    let lus = Vec::from_iter(ids.iter().filter_map(|id| map.lu(id)));
+    let pools = pools(session, &lus, timeouts).await;
+    let (mut running, mut found) = (JoinSet::new(), Vec::new());
+    for lu in lus {
         if running.len() >= CONCURRENCY {
             collect(&mut running, &mut found).await?;
         }
@@ -76,24 +66,23 @@ async fn gather(session: &Session, map: &Arc<LusMap>) -> Result<Vec<Facts>> {
         let pool = pool_key(&lu).and_then(|key| pools.get(&key).cloned());
         running.spawn(async move {
             let record = records.read(&lu.id).await?;
-            Ok::<_, Failure>((index, facts(&map, &lu, pool, record).await))
+            Ok::<_, Failure>((lu.id, facts(&map, &lu, pool, record).await))
         });
     }
     while !running.is_empty() {
         collect(&mut running, &mut found).await?;
     }
-    Ok(found.into_iter().map(|facts| facts.expect("each LU was inspected")).collect())
+    Ok(found)
 }
 
-async fn collect(running: &mut JoinSet<Result<(usize, Facts)>>, found: &mut [Option<Facts>]) -> Result<()> {
+async fn collect(running: &mut JoinSet<Result<(LuId, Facts)>>, found: &mut Vec<(LuId, Facts)>) -> Result<()> {
     if let Some(done) = running.join_next().await {
-        let (index, facts) = done.expect("inspecting an LU does not panic")?;
-        found[index] = Some(facts);
+        found.push(done.expect("inspecting an LU does not panic")?);
     }
     Ok(())
 }
 
-async fn facts(map: &LusMap, lu: &Lu, pool: Option<TimedPool>, record: Option<LuRecord>) -> Facts {
+async fn facts(map: &LusMap, lu: &Lu, pool: Option<OpenedPool>, record: Option<LuRecord>) -> Facts {
     let state = State::of(map, lu, record.as_ref());
     let mut facts = Facts {
         size: lu.backend.size_bytes(),
@@ -102,10 +91,15 @@ async fn facts(map: &LusMap, lu: &Lu, pool: Option<TimedPool>, record: Option<Lu
         locks: Vec::new(),
         copy: false,
         unresponsive_pool: None,
+        is_changing: false,
     };
-    let (Backend::Rbd { image_id, .. }, Some((pool, timeout))) = (&lu.backend, pool) else { return facts };
+    let (Backend::Rbd { image_id, .. }, Some(pool)) = (&lu.backend, pool) else { return facts };
+    let (pool, timeout) = match pool {
+        Ok(pool) => pool,
+        Err(errno) => return Facts { state: state.with_image_error(lu, errno), ..facts },
+    };
     let seen = timeout.wait(async {
-        let size = image::size(&pool, image_id).await.ok();
+        let size = image::size(&pool, image_id).await;
         let locks = image::locks(&pool, image_id, map, facts.record.as_ref()).await;
         let foreign = locks.as_ref().is_ok_and(|locks| locks.iter().any(Lock::is_foreign));
         // Check the mirror state only if a non-LUS client (possibly rbd-mirror) holds the lock, because opening every
@@ -114,11 +108,14 @@ async fn facts(map: &LusMap, lu: &Lu, pool: Option<TimedPool>, record: Option<Lu
     });
     match seen.await {
         Some((size, locks, copy)) => {
-            facts.size = size;
             facts.copy = copy;
             if let Ok(locks) = locks {
                 facts.state = state.with_locks(facts.record.as_ref(), &locks).with_foreign_lock(lu, &locks);
                 facts.locks = locks;
+            }
+            match size {
+                Ok(size) => facts.size = Some(size),
+                Err(failure) => facts.state = facts.state.with_image_error(lu, failure.errno),
             }
         }
         None => {
@@ -129,8 +126,11 @@ async fn facts(map: &LusMap, lu: &Lu, pool: Option<TimedPool>, record: Option<Lu
     facts
 }
 
-/// An open pool with its timeout state, which all namespaces of the pool share.
-type TimedPool = (Pool, Arc<PoolTimeout>);
+/// The timeout state of each pool, which all its namespaces share.
+pub(super) type PoolTimeouts = HashMap<i64, Arc<PoolTimeout>>;
+
+/// A pool with its timeout state, or the reason why it cannot be opened.
+type OpenedPool = std::result::Result<(Pool, Arc<PoolTimeout>), Errno>;
 
 /// The id (if known), name and namespace of the pool of an LU's image.
 type PoolKey = (Option<u64>, String, String);
@@ -144,19 +144,20 @@ fn pool_key(lu: &Lu) -> Option<PoolKey> {
     }
 }
 
-/// Opens the pools of all images in the map. Pools that cannot be opened are skipped.
-async fn pools(session: &Session, map: &LusMap) -> HashMap<PoolKey, TimedPool> {
+/// Opens the pools of the images of `lus`.
+async fn pools(session: &Session, lus: &[&Lu], timeouts: &mut PoolTimeouts) -> HashMap<PoolKey, OpenedPool> {
     let mut pools = HashMap::new();
-    let mut timeout: HashMap<i64, Arc<PoolTimeout>> = HashMap::new();
-    for lu in map.lus() {
+    for lu in lus {
         let (Some(key), Backend::Rbd { image, .. }) = (pool_key(lu), &lu.backend) else { continue };
         if pools.contains_key(&key) {
             continue;
         }
-        if let Ok(pool) = image::pool_of(&session.cluster, lu, image).await {
-            let timeout = timeout.entry(pool.id()).or_default().clone();
-            pools.insert(key, (pool, timeout));
-        }
+        let opened = image::pool_of(&session.cluster, lu, image).await.map_err(|failure| failure.errno);
+        let with_timeout = |pool: Pool| {
+            let timeout = timeouts.entry(pool.id()).or_default().clone();
+            (pool, timeout)
+        };
+        pools.insert(key, opened.map(with_timeout));
     }
     pools
 }

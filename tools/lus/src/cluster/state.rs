@@ -4,7 +4,7 @@
 use std::fmt;
 
 use lus_map::{ClientAddr, DaemonId, Epoch, Lu, LuRecord, LuState, LusMap};
-use lusd_ceph::Locker;
+use lusd_ceph::{Errno, Locker};
 use serde::Serialize;
 
 use crate::cluster::daemon_reports::DaemonReports;
@@ -41,6 +41,8 @@ pub(crate) enum State {
     Trashed,
     /// The LU is not served, because it has crashed its owners.
     Suspended,
+    /// The LU's image or its pool no longer exists.
+    Missing,
 }
 
 impl State {
@@ -106,6 +108,13 @@ impl State {
 }
 
 impl State {
+    /// Returns `Missing` if `errno` shows that the image of an LU in service is gone. The record cannot tell, because a
+    /// daemon writes it before it opens the image.
+    pub(crate) fn with_image_error(self, lu: &Lu, errno: Errno) -> Self {
+        let has_no_owner = matches!(self, Self::Down | Self::Unplaced | Self::Suspended);
+        if errno == Errno::ENOENT && !lu.released && !has_no_owner { Self::Missing } else { self }
+    }
+
     /// Changes `Serving` to `Stalled`, for an LU whose pool is not responding.
     pub(crate) fn with_unresponsive_pool(self) -> Self {
         if self == Self::Serving { Self::Stalled } else { self }
@@ -134,6 +143,7 @@ impl fmt::Display for State {
             Self::Released => "released",
             Self::Trashed => "trashed",
             Self::Suspended => "suspended",
+            Self::Missing => "missing",
             Self::New => "new",
             Self::Lost => "lost",
             Self::Takeover => "takeover",

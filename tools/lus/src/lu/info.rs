@@ -15,11 +15,12 @@ use crate::cli::limits;
 use crate::cli::output::Reply;
 use crate::cli::size::Size;
 use crate::cli::table::{Align, Column, table, table_with_optional};
-use crate::cluster::facts::{Facts, gather_with_reports};
+use crate::cluster::facts::Facts;
+use crate::cluster::image;
 use crate::cluster::pool_timeout::PoolTimeout;
 use crate::cluster::session::Session;
 use crate::cluster::state::{Lock, State};
-use crate::cluster::{daemon_reports, image};
+use crate::cluster::survey::Survey;
 
 const COLUMNS: [Column; 6] = [
     ("NAME", Align::Left),
@@ -46,10 +47,11 @@ pub(super) async fn list(session: &Session, pool: Option<&str>) -> Result<Reply>
     let Some(map) = map else {
         return Ok(Reply::data(table(&COLUMNS, []), json!([])));
     };
-    let (facts, _) = gather_with_reports(session, &map).await?;
-    let mut units: Vec<(&Lu, &Facts)> = map.lus().zip(&facts).filter(|(lu, _)| is_listed(lu)).collect();
+    let survey = Survey::take(session, &map, None).await?;
+    let listed = Vec::from_iter(survey.lus().filter(|(lu, _)| is_listed(lu)));
+    let mut units = Vec::from_iter(listed.iter().map(|(lu, facts)| (*lu, facts)));
     units.sort_by_cached_key(|(lu, _)| lu.name());
-    Ok(list_reply(&map, &units))
+    Ok(list_reply(&survey.map, &units))
 }
 
 fn list_reply(map: &LusMap, units: &[(&Lu, &Facts)]) -> Reply {
@@ -142,16 +144,15 @@ pub(super) async fn info(session: &Session, name: &LuName) -> Result<Reply> {
     let map = session.map_if_any().await?;
     let found = map.as_ref().and_then(|map| Some((map, map.lu_named(name)?)));
     let (map, lu) = found.ok_or_else(|| no_such_lu(name))?;
-    let record = session.record(&lu.id).await?;
-    let timeout = PoolTimeout::default();
-    let inspected = timeout.wait(inspect(session, map, lu, record.as_ref()));
-    let (inspected, reports) = tokio::join!(inspected, daemon_reports::fetch(session, map));
-    let (image_status, locks) = inspected.unwrap_or((ImageStatus::Unresponsive, Vec::new()));
-    let state = State::of(map, lu, record.as_ref());
-    let state = match &image_status {
-        ImageStatus::Opened { .. } => state.with_locks(record.as_ref(), &locks).with_foreign_lock(lu, &locks),
+    let (timeout, ids) = (PoolTimeout::default(), [lu.id]);
+    let (inspected, survey) =
+        tokio::join!(timeout.wait(inspect(session, lu)), Survey::take(session, map, Some(&ids)));
+    let (image_status, survey) = (inspected.unwrap_or(ImageStatus::Unresponsive), survey?);
+    let (lu, Facts { state, record, locks, .. }) = survey.lu(&lu.id).ok_or_else(|| no_such_lu(name))?;
+    let (map, reports) = (&*survey.map, &survey.reports);
+    let state = match image_status {
         ImageStatus::Unresponsive => state.with_unresponsive_pool(),
-        ImageStatus::None | ImageStatus::Missing { .. } => state,
+        _ => state,
     };
     let fenced = match locks.iter().find(|lock| lock.is_foreign()) {
         Some(lock) => takeover::is_fenced(session, lock).await,
@@ -164,23 +165,18 @@ pub(super) async fn info(session: &Session, name: &LuName) -> Result<Reply> {
         {
             Some(format!("waits for its image to be primary here: {}", command!("lus map promote {}", image)))
         }
+        _ if state == State::Missing => Some("its image is gone; see: lus health detail".to_owned()),
         _ => step(map, lu, record.as_ref(), known, fenced),
     };
-    let state = state.with_reports(map, lu, &reports);
     let troubles =
         reports.for_lu(lu.id).map(|(daemon, reported)| format!("(lus.{daemon}) {}", reported.text));
     let unit = LuInfo { map, lu, state, record, image_status, locks, step, troubles: troubles.collect() };
     Ok(Reply::data(unit.plain(), unit.json()))
 }
 
-/// Reads the properties and lock holders of an LU's image. A failure to open the image is part of the result.
-async fn inspect(
-    session: &Session,
-    map: &LusMap,
-    lu: &Lu,
-    record: Option<&LuRecord>,
-) -> (ImageStatus, Vec<Lock>) {
-    let Backend::Rbd { image: spec, image_id } = &lu.backend else { return (ImageStatus::None, Vec::new()) };
+/// Reads the properties of an LU's image. A failure to open the image is part of the result.
+async fn inspect(session: &Session, lu: &Lu) -> ImageStatus {
+    let Backend::Rbd { image: spec, image_id } = &lu.backend else { return ImageStatus::None };
     let seen = async {
         let pool = image::pool_of(&session.cluster, lu, spec).await?;
         let header = image::chain(&pool, spec, image_id).await?.header;
@@ -206,15 +202,9 @@ async fn inspect(
         if !is_reading {
             image.close().await?;
         }
-        Ok::<_, crate::cli::error::Failure>((
-            image_status,
-            image::locks(&pool, image_id, map, record).await.unwrap_or_default(),
-        ))
+        Ok::<_, crate::cli::error::Failure>(image_status)
     };
-    match seen.await {
-        Ok(seen) => seen,
-        Err(failure) => (ImageStatus::Missing { why: failure.message }, Vec::new()),
-    }
+    seen.await.unwrap_or_else(|failure| ImageStatus::Missing { why: failure.message })
 }
 
 impl LuInfo<'_> {

@@ -75,8 +75,7 @@ pub(super) async fn single(session: &Session, name: &LuName, snapshot: &str, rea
         Failure::new(failure.errno, told)
     })?;
     drop(interrupts);
-    let map = session.map().await.unwrap_or_else(|_| disk.map.clone());
-    let service = service_clause(&map, &[disk.lu.id]);
+    let service = super::service::clause(session, &[disk.lu.id]).await;
     Ok(done(format!("logical unit '{name}' is rolled back to '{snapshot}'{service}"), &hosts))
 }
 
@@ -149,15 +148,10 @@ pub(super) async fn group(
         checked => checked.map_err(failed)?,
     };
     roll_back_all(&disks, &image_snapshot).await.map_err(failed)?;
-    let service = service_clause(&finish().await.map_err(failed)?.map, &set.members);
+    finish().await.map_err(failed)?;
     drop(interrupts);
+    let service = super::service::clause(session, &set.members).await;
     Ok(done(format!("disk group '{name}' is rolled back to '{snapshot}'{service}"), &hosts))
-}
-
-/// The end of a rollback's message, which says whether `lus` are served again.
-fn service_clause(map: &LusMap, lus: &[LuId]) -> String {
-    release::remaining_suspension(map, lus)
-        .map_or_else(|| " and served again".to_owned(), |why| format!(", but {why}"))
 }
 
 /// Checks that the group has exactly the snapshot's members. Otherwise the result would not be consistent.

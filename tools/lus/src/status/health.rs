@@ -9,17 +9,22 @@ use std::sync::Arc;
 
 use clap::Args;
 use clap::builder::PossibleValuesParser;
-use lus_map::health::{ForeignLock, LuStatus, Observations, Startup, assemble, status, unserved};
-use lus_map::{Code, HealthCheck, LuId, LusMap, Timestamp};
+use lus_map::health::{
+    Detail, ForeignLock, LuStatus, Observations, REOPEN_TIME, Startup, assemble, status, unserved,
+};
+use lus_map::operation::Operation;
+use lus_map::{Code, HealthCheck, Lu, LusMap, Timestamp};
 use serde_json::{Map, Value, json};
+use tokio::time::{Instant, sleep};
 
 use self::mute::MuteCommand;
 pub(crate) use self::mute::Mutes;
 use crate::cli::error::Result;
 use crate::cli::output::Reply;
-use crate::cluster::facts::{Facts, gather_with_reports};
+use crate::cluster::facts::Facts;
 use crate::cluster::session::{LoadedMap, Session};
 use crate::cluster::state::State;
+use crate::cluster::survey::Survey;
 use crate::config::map::lost;
 
 const EXAMPLES: &str = "\
@@ -81,15 +86,40 @@ pub(crate) struct Health {
 pub(crate) async fn collect(session: &Session) -> Result<Health> {
     Ok(match session.find_map().await? {
         LoadedMap::Map(map) => {
-            let (gathered, seen) =
-                tokio::join!(gather_with_reports(session, &map), lost::observe(session, &map));
-            let (facts, daemons) = gathered?;
-            let checks = checks(&map, &facts, Observations { daemons, ..seen? }, session.now());
+            let (survey, seen) =
+                tokio::join!(Survey::begin(session, &map, None), lost::observe(session, &map));
+            let mut survey = survey?;
+            survey.settle(session).await?;
+            await_reopening(session, &mut survey).await?;
+            let facts = Vec::from_iter(survey.lus().map(|(_, facts)| facts));
+            let Survey { map, reports: daemons, .. } = survey;
+            let seen = lost::without_outdated(session, &map, seen?).await;
+            let checks = checks(&map, &facts, Observations { daemons, ..seen }, session.now());
             Health { map: Some(map), facts, checks }
         }
         LoadedMap::NotCreated => Health::default(),
         LoadedMap::Lost(error) => Health { checks: vec![lost::lost(&error)], ..Health::default() },
     })
+}
+
+/// Gives the LUs that are unserved for no known reason a moment. An owner that reopens an image, as after a rollback,
+/// has no grace period, because the placement stays the same.
+async fn await_reopening(session: &Session, survey: &mut Survey) -> Result<()> {
+    let deadline = Instant::now() + REOPEN_TIME;
+    loop {
+        let unexplained = survey.lus().filter(|(lu, facts)| {
+            facts.foreign().is_none() && facts.size.is_some() && survey.reports.for_lu(lu.id).next().is_none()
+        });
+        let lines =
+            unserved(&survey.map, unexplained.map(|(lu, facts)| (lu.id, facts.record)), session.now());
+        let ids = Vec::from_iter(lines.iter().filter_map(Detail::inferred_lu));
+        if ids.is_empty() || Instant::now() >= deadline {
+            return Ok(());
+        }
+        sleep(REOPEN_TIME / 10).await;
+        survey.inspect(session, &ids, false).await?;
+        survey.settle(session).await?;
+    }
 }
 
 /// Formats the status line, such as `HEALTH_WARN 1 daemon is down; ...`. With `detail`, adds each check and one line
@@ -131,13 +161,15 @@ pub(crate) fn json(checks: &[HealthCheck], mutes: &Mutes, detail: bool) -> Value
 /// Computes the raised health checks from the map, the per-LU status `facts` and the cluster-wide observations `seen`.
 /// `facts` must have one entry per LU of `map`, in map order.
 pub(crate) fn checks(map: &LusMap, facts: &[Facts], seen: Observations, now: Timestamp) -> Vec<HealthCheck> {
-    let units = || map.lus().map(|lu| lu.id).zip(facts);
-    let unserved = unserved(map, units().map(|(id, facts)| (id, facts.record.clone())), now);
-    let lus = units().map(|(id, facts)| lu_status(id, facts)).collect();
+    let units = || map.lus().zip(facts).filter(|(_, facts)| !facts.is_changing);
+    let unserved = unserved(map, units().map(|(lu, facts)| (lu.id, facts.record.clone())), now);
+    let lus = units().map(|(lu, facts)| lu_status(lu, facts)).collect();
     assemble(map, &Observations { unserved, lus, ..seen }, now)
 }
 
-fn lu_status(id: LuId, facts: &Facts) -> LuStatus {
+fn lu_status(lu: &Lu, facts: &Facts) -> LuStatus {
+    // The image goes before the LU does. An interrupted removal has its own health check.
+    let is_being_removed = lu.operations.iter().any(|it| it.operation == Operation::Remove.name());
     let startup = match facts.state {
         State::Opening => Startup::Opening,
         State::New | State::Released | State::Lost | State::Takeover => {
@@ -145,6 +177,7 @@ fn lu_status(id: LuId, facts: &Facts) -> LuStatus {
         }
         State::Serving
         | State::Suspended
+        | State::Missing
         | State::Stalled
         | State::Silent
         | State::Moving
@@ -153,9 +186,9 @@ fn lu_status(id: LuId, facts: &Facts) -> LuStatus {
         | State::Trashed => Startup::Inactive,
     };
     LuStatus {
-        id,
+        id: lu.id,
         startup,
-        is_readable: facts.size.is_some(),
+        is_readable: facts.size.is_some() || is_being_removed,
         is_non_primary: facts.copy,
         foreign_lock: facts
             .foreign()

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use lus_map::caps::{PoolAccess, PoolNamespace, auth_command, osd_allows};
 use lus_map::health::{Detail, MissingCaps, Observations, Subject};
-use lus_map::{Backend, ClientAddr, Code, DaemonId, HealthCheck, Iqn, LusMap};
+use lus_map::{Backend, Code, DaemonId, Epoch, HealthCheck, Iqn, Key, LusMap};
 use lus_map_store::StoreError;
 use lusd_ceph::Errno;
 
@@ -34,16 +34,22 @@ pub(crate) fn lost(error: &StoreError) -> HealthCheck {
     }
 }
 
-/// Collects the inputs of the health checks that concern the map as a whole, such as the daemons' epochs and caps.
+/// Collects the inputs of the health checks that concern the map as a whole, such as the daemons' epochs and caps. They
+/// must be compared with a map that is read afterwards.
 ///
 /// # Errors
 /// The LU records cannot be read.
 pub(crate) async fn observe(session: &Session, map: &LusMap) -> Result<Observations> {
+    let records = session.records();
     let (
         seen,
         mirror::Findings { primary_twice, mirrored_clones, resyncs, unprotected, behind, unverified },
         silent_commands,
-    ) = tokio::join!(observe_map(session, map), mirror::inspect(session, map), silent_commands(session, map));
+    ) = tokio::join!(
+        observe_map(session, map),
+        mirror::inspect(session, map),
+        records.interrupted(map.lus())
+    );
     Ok(Observations {
         primary_twice,
         mirrored_clones,
@@ -56,16 +62,22 @@ pub(crate) async fn observe(session: &Session, map: &LusMap) -> Result<Observati
     })
 }
 
-/// The RADOS client addresses of `lus` commands that were interrupted during an operation on an LU. `None` if there are
-/// none, or if this client lacks the caps to probe them.
-async fn silent_commands(session: &Session, map: &LusMap) -> Option<Vec<ClientAddr>> {
-    let mut silent =
-        session.records().interrupted(map.lus()).await.ok().filter(|silent| !silent.is_empty())?;
-    // A `lus` command that does not answer the probe may have finished normally just now. Count it as interrupted only
-    // if the latest map still lists its operation as running.
-    let fresh = session.map().await.ok()?;
-    silent.retain(|client| fresh.lus().flat_map(|lu| &lu.operations).any(|running| running.by == *client));
-    Some(silent)
+/// Removes the observations that changes have explained. `map` must have been read after [`observe`] has returned.
+pub(crate) async fn without_outdated(
+    session: &Session,
+    map: &LusMap,
+    mut seen: Observations,
+) -> Observations {
+    let pools = pools_of(session, map);
+    seen.missing_caps.retain(|it| map.daemon(&it.daemon).is_some() && pools.contains(&it.pool));
+    seen.unknown_records.retain(|it| map.lu(&it.lu).is_none() && it.state.holder().is_some());
+    // A record outlives its LU until the owner has released it. Only beside an empty map would that look like a loss.
+    if !seen.unknown_records.is_empty() && map.lus().next().is_none() {
+        let history = session.increments(Epoch(0), map.epoch()).await.unwrap_or_default();
+        let changes = || history.iter().flat_map(|increment| &increment.changes);
+        seen.unknown_records.retain(|record| changes().all(|change| change.key != Key::Lu(record.lu)));
+    }
+    seen
 }
 
 async fn observe_map(session: &Session, map: &LusMap) -> Result<Observations> {
@@ -88,9 +100,8 @@ async fn observe_map(session: &Session, map: &LusMap) -> Result<Observations> {
     Ok(seen)
 }
 
-/// Checks that the daemons' cephx caps cover the LUS pool and the image pools. A daemon keeps working for a while after
-/// its caps were reduced, so it may not notice the problem yet.
-async fn missing_caps(session: &Session, map: &LusMap) -> Result<Vec<MissingCaps>> {
+/// The LUS pool and the image pools.
+fn pools_of(session: &Session, map: &LusMap) -> Vec<PoolNamespace> {
     let mut places = vec![PoolNamespace::new(session.lus_pool(), "")];
     places.extend(map.lus().filter_map(|lu| match &lu.backend {
         Backend::Rbd { image, .. } => Some(PoolNamespace::new(image.pool(), image.namespace())),
@@ -98,6 +109,13 @@ async fn missing_caps(session: &Session, map: &LusMap) -> Result<Vec<MissingCaps
     }));
     places.sort();
     places.dedup();
+    places
+}
+
+/// Checks that the daemons' cephx caps cover the LUS pool and the image pools. A daemon keeps working for a while after
+/// its caps were reduced, so it may not notice the problem yet.
+async fn missing_caps(session: &Session, map: &LusMap) -> Result<Vec<MissingCaps>> {
+    let places = pools_of(session, map);
     let mut ids: Vec<&DaemonId> = map.daemons().map(|daemon| &daemon.id).collect();
     ids.dedup();
     let mut found = Vec::new();
@@ -125,7 +143,7 @@ async fn missing_caps(session: &Session, map: &LusMap) -> Result<Vec<MissingCaps
 mod tests {
     use lus_map::backup::{Backup, RestoreDestination};
     use lus_map::health::assemble;
-    use lus_map::{Epoch, Holder, LuRecord};
+    use lus_map::{Holder, LuRecord};
 
     use super::*;
     use crate::testing::{empty, lu_id, origin, with_daemon, with_lu};
