@@ -5,4 +5,5 @@ pub mod connectivity;
 pub mod heartbeats;
 pub mod lease;
 pub mod limits;
+pub mod obsolescence;
 pub mod watchers;

@@ -86,6 +86,9 @@ int rbd_aio_write(rbd_image_t image, uint64_t offset, size_t bytes, const char *
 		return -pthread_create(&thread, NULL, crash_later, NULL);
 	if (asks_for(data, "hang-call"))
 		block_thread(NULL, NULL);
+	/* The request never completes, and every thread keeps running. */
+	if (asks_for(data, "hang-request"))
+		return 0;
 	if (asks_for(data, "hang-thread"))
 		return block_callbacks(image);
 	if (asks_for(data, "stall-call"))

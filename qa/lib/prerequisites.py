@@ -53,6 +53,7 @@ EXTRA: dict[str, tuple[Group, ...]] = {
     "outages-linux": (packages.VM,),
     "packages": _SYSTEM,
     "partitions": ({"nftables": "nft"},),
+    "outage-cut-off": ({"nftables": "nft"},),
     "rejecting-firewall": ({"nftables": "nft"},),
     "placement": (packages.BUILD,),
     "pod-disks": (packages.VM, {"openssl": "openssl"}),

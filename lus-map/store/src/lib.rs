@@ -62,7 +62,7 @@ pub use rados::RadosObjects;
 pub use record::{RecordStore, RecordWrite, TransitionError};
 pub use report::ReportQueries;
 pub use request::IncomingRequest;
-pub use secrets::{SecretRefresher, SecretStore, SecretWatch, SecretsError};
+pub use secrets::{SecretRefresher, SecretStore, SecretWatch, SecretsError, SecretsFailure};
 pub use snapshots::{NewSet, SINGLE_CREATE_TIMEOUT, SnapshotCatalog, SnapshotError, TakenSet};
 pub use store::MapStore;
 #[cfg(any(test, feature = "memory"))]

@@ -9,7 +9,7 @@ use lus_map::{Corrupt, Secrets, SecretsChangeError};
 use lusd_ceph::{Error, Pool};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
-use tokio::time::MissedTickBehavior;
+use tokio::time::{Instant, MissedTickBehavior};
 
 use crate::error::StoreError;
 use crate::objects::{NotifyReply, ObjectEvent, ObjectWatch, Objects, Read, Write};
@@ -184,9 +184,45 @@ pub struct SecretRefresher {
     requested: watch::Sender<u64>,
     /// The number of the latest request that preceded a successful read.
     served: watch::Receiver<u64>,
+    unread: watch::Receiver<Option<Unread>>,
+}
+
+/// The attempts to read the secrets since the last successful one.
+#[derive(Debug, Clone)]
+struct Unread {
+    since: Instant,
+    reason: SecretsFailure,
+}
+
+/// Why a [`SecretWatch`] cannot read the secrets. This is shown to readers of health, so it never quotes the object.
+#[derive(Debug, Clone)]
+pub enum SecretsFailure {
+    /// The read is still in flight.
+    NoAnswer,
+    /// The object does not exist.
+    Missing,
+    /// The object cannot be decoded.
+    Damaged,
+    /// Any other error from RADOS.
+    Ceph(String),
+}
+
+impl From<&StoreError> for SecretsFailure {
+    fn from(error: &StoreError) -> Self {
+        match error {
+            StoreError::Ceph(error) if error.is_not_found() => Self::Missing,
+            StoreError::Ceph(error) => Self::Ceph(error.to_string()),
+            _ => Self::Damaged,
+        }
+    }
 }
 
 impl SecretRefresher {
+    /// Returns the reason if the attempts to read the secrets have failed or hung for at least `time`.
+    pub fn failure(&self, time: Duration) -> Option<SecretsFailure> {
+        self.unread.borrow().as_ref().filter(|it| it.since.elapsed() >= time).map(|it| it.reason.clone())
+    }
+
     /// Completes when the watch has applied all secrets that were stored before this call. It never completes while
     /// they cannot be read, or after the watch has stopped.
     pub fn refresh(&self) -> impl Future<Output = ()> + use<> {
@@ -230,8 +266,10 @@ impl SecretWatch {
         apply(secrets);
         let (requests, requested) = watch::channel(0);
         let served = watch::Sender::new(0);
-        let refresher = SecretRefresher { requested: requests, served: served.subscribe() };
-        let follower = Follower { store, version, watch: Some(watch), requested, served, apply };
+        let unread = watch::Sender::new(None);
+        let refresher =
+            SecretRefresher { requested: requests, served: served.subscribe(), unread: unread.subscribe() };
+        let follower = Follower { store, version, watch: Some(watch), requested, served, unread, apply };
         Ok(Self { task: tokio::spawn(follower.run()), refresher })
     }
 
@@ -247,6 +285,7 @@ struct Follower<F> {
     watch: Option<Box<dyn ObjectWatch>>,
     requested: watch::Receiver<u64>,
     served: watch::Sender<u64>,
+    unread: watch::Sender<Option<Unread>>,
     apply: F,
 }
 
@@ -277,7 +316,13 @@ impl<F: Fn(Secrets) + Send> Follower<F> {
                 }
             };
             let request = *self.requested.borrow_and_update();
-            match self.refresh().await {
+            let earlier = self.unread.borrow().clone();
+            let since = earlier.as_ref().map_or_else(Instant::now, |it| it.since);
+            self.unread.send_replace(earlier.or(Some(Unread { since, reason: SecretsFailure::NoAnswer })));
+            let refreshed = self.refresh().await;
+            self.unread
+                .send_replace(refreshed.as_ref().err().map(|error| Unread { since, reason: error.into() }));
+            match refreshed {
                 // Leave the secrets' version out of the acknowledgement, so that the sender of the notify can tell that
                 // this daemon still has the old secrets.
                 Err(error) => {

@@ -50,6 +50,18 @@ impl FullProbe {
     }
 }
 
+impl Pool {
+    /// Completes once the OSD of `object` would accept a write to it, and has committed this client's earlier ones. Stores
+    /// nothing. The object need not exist. Dropping the future cancels the request.
+    ///
+    /// # Errors
+    /// Any RADOS error other than a missing object or missing caps.
+    pub async fn probe_object(&self, object: &str) -> Result<()> {
+        let object = name_cstring("object name", object)?;
+        EmptyWrite::send(self, &object, sys::LIBRADOS_OPERATION_FULL_TRY)?.reply().await
+    }
+}
+
 /// The argument of [`on_reply`]. librados uses the pool's handle until the callback runs.
 type Waiter = (oneshot::Sender<c_int>, Pool);
 

@@ -94,6 +94,11 @@ impl HealthChecks {
         }
     }
 
+    /// Whether any check with this code is raised.
+    pub fn is_raised(&self, code: Code) -> bool {
+        self.all().keys().any(|(of, _)| *of == code)
+    }
+
     /// Clears a health check. Returns true if it was raised.
     pub fn clear(&self, code: Code, about: &HealthSubject) -> bool {
         self.all().remove(&(code, about.clone())).is_some()
@@ -124,6 +129,10 @@ impl HealthChecks {
         let mut health_checks: Vec<ReportedCheck> = all
             .iter()
             .filter(|(_, trouble)| trouble.first_failure.is_none())
+            // The diagnosis of a hang replaces the assumption that the LU waits for RADOS.
+            .filter(|((code, about), _)| {
+                *code != Code::LuSilent || !all.contains_key(&(Code::LuHung, about.clone()))
+            })
             .map(|((code, about), trouble)| ReportedCheck::new(*code, about, trouble.since, &trouble.text))
             .collect();
         health_checks.sort_by_key(|reported| !reported.error);

@@ -53,7 +53,7 @@ use crate::map::requests::REQUESTS_MAX;
 use crate::map::resizes;
 use crate::map::router::MapRouter;
 use crate::map::view::LocalDaemon;
-use crate::map::{housekeeping, pool_placement, readiness, scans};
+use crate::map::{housekeeping, pool_placement, readiness, scans, secrets};
 use crate::owner::handover_waiters::HandoverWaiters;
 use crate::owner::missing_caps::MissingCaps;
 use crate::owner::open_failures::OpenFailures;
@@ -61,6 +61,7 @@ use crate::owner::{PerPoolSemaphore, Shared};
 use crate::rados::Rados;
 use crate::rados::clients::{DataClient, DataClients};
 use crate::rados::fencer::Fencer;
+use crate::rados::hung_io;
 use crate::rados::pool_usage::PoolUsageMonitor;
 use crate::rados::single_flight::SingleFlight;
 use crate::watchdog::{Condition, Threads, Watchdog};
@@ -241,7 +242,7 @@ impl<F: FrontEnd> ControlPlane<F> {
             follow.clone(),
             pool_usage,
             router,
-            setup.secrets.take(),
+            setup.secrets.clone(),
         );
         reconciler.answer(shared.clone(), requests);
         let mut scanned = reconciler.initial_scan_done.clone();
@@ -271,7 +272,14 @@ impl<F: FrontEnd> ControlPlane<F> {
         let recorder = recorder.with_health_checks(shared.service.health_checks.clone());
         tasks.spawn(TaskKind::MapWriter, recorder.run(setup.had_earlier_instance));
         tasks.spawn(TaskKind::Monitor, resizes::follow(resized, service.clone()));
+        if let Some(refresher) = setup.secrets {
+            tasks.spawn(
+                TaskKind::Monitor,
+                secrets::report(refresher, identity.pool.clone(), shared.service.health_checks.clone()),
+            );
+        }
         if let Some(control) = shared.control.cluster() {
+            tasks.spawn(TaskKind::Monitor, hung_io::monitor(shared.clone()));
             let (store, health_checks) = (&shared.store, shared.service.health_checks.clone());
             tasks.spawn(TaskKind::Monitor, scans::record(service.clone(), store.clone()));
             tasks.spawn(TaskKind::Monitor, housekeeping::run(store.clone(), follow.maps(), leads.clone()));
@@ -323,7 +331,9 @@ impl<F: FrontEnd> ControlPlane<F> {
         let fence = leader_fence_callback(fencer.clone(), service.health_checks.clone());
         let mut driver = Driver::new(me.clone(), store.clone(), self.follow.maps(), fence, leads);
         if let Some(links) = links {
-            driver = driver.with_links(links.connectivity(), suspects.clone());
+            driver = driver
+                .with_links(links.connectivity(), suspects.clone())
+                .with_condition(self.condition.clone());
         }
         #[cfg(feature = "simulation")]
         if let Some((watchers, heartbeats)) = disabled.detectors {
@@ -334,12 +344,14 @@ impl<F: FrontEnd> ControlPlane<F> {
         if disabled.restore_fences {
             return;
         }
+        let rados = self.shared.rados.clone();
         let monitor = FenceMonitor {
             me: me.clone(),
             store: store.clone(),
             maps: self.follow.maps(),
             leads: self.leads.clone(),
             blocklist: Arc::new(fencer.clone()),
+            unaudited_epoch: Box::new(move || rados.unaudited_osdmap_epoch()),
             health_checks: service.health_checks.clone(),
         };
         self.tasks.spawn(TaskKind::Monitor, monitor.run());

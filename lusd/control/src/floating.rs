@@ -137,12 +137,12 @@ impl PortalAgent {
     }
 
     /// Whether `map` is known to be current although RADOS has not confirmed it: every other daemon is heard on its link,
-    /// and none has a newer map. So the addresses stay while the map's placement group is unavailable to everyone.
+    /// and none has a map that makes it obsolete. So the addresses stay while the map's placement group is unavailable to everyone.
     fn peers_confirm(&self, map: &LusMap) -> bool {
         let mut others = map.daemons().filter(|daemon| daemon.state.is_up() && daemon.id != self.me.id);
         let Some(peers) = &self.peers else { return others.next().is_none() };
         let links = peers.connectivity().borrow().clone();
-        peers.newest_epoch() <= map.epoch()
+        peers.required_epoch() <= map.epoch()
             && others.all(|daemon| links.connectivity.reach(&daemon.key()) == Reach::Connected)
     }
 

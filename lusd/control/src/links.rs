@@ -14,8 +14,9 @@ use tokio::time::Instant;
 pub trait PeerLinks: Send + Sync {
     /// Subscribes to the connectivity between the daemons.
     fn connectivity(&self) -> watch::Receiver<LinkSnapshot>;
-    /// Returns the highest map epoch that another daemon has reported in a heartbeat.
-    fn newest_epoch(&self) -> Epoch;
+    /// Returns the oldest map epoch under which this daemon [may serve](lus_map::liveness::obsolescence), according to the
+    /// heartbeats of the other daemons.
+    fn required_epoch(&self) -> Epoch;
     /// Sets whether heartbeats report that this daemon cannot reach RADOS.
     fn set_cut(&self, cut: bool);
     /// Tells the other daemons that the control client had a reply from an OSD at `at`.
@@ -26,6 +27,8 @@ pub trait PeerLinks: Send + Sync {
     fn osds_answered_a_peer(&self, _period: RangeInclusive<Instant>) -> bool {
         false
     }
+    /// Tells the other daemons since when new RADOS clients have been timing out, if they are.
+    fn set_unreachable_since(&self, _since: Option<Instant>) {}
     /// Opens a connection to the peer `to`, for forwarded commands.
     fn connect(&self, to: &InstanceKey) -> Connecting;
     /// Returns the last clock reading that the peer daemon `of` sent in a heartbeat, or `None` if it has not sent one
@@ -44,8 +47,8 @@ impl PeerLinks for Peers {
         Peers::connectivity(self)
     }
 
-    fn newest_epoch(&self) -> Epoch {
-        Peers::newest_epoch(self)
+    fn required_epoch(&self) -> Epoch {
+        Peers::required_epoch(self)
     }
 
     fn set_cut(&self, cut: bool) {
@@ -62,6 +65,10 @@ impl PeerLinks for Peers {
 
     fn osds_answered_a_peer(&self, period: RangeInclusive<Instant>) -> bool {
         Peers::osds_answered_a_peer(self, period)
+    }
+
+    fn set_unreachable_since(&self, since: Option<Instant>) {
+        Peers::set_unreachable_since(self, since);
     }
 
     fn connect(&self, to: &InstanceKey) -> Connecting {

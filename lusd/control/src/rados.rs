@@ -7,6 +7,7 @@
 
 pub mod clients;
 pub mod fencer;
+pub(crate) mod hung_io;
 pub mod images;
 mod journal;
 pub mod librbd;
@@ -19,7 +20,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use lus_map::{ClientAddr, Lu};
+use lus_map::{ClientAddr, Lu, Migration};
 use lus_map_store::Boxed;
 use lusd_block::backend::Backend;
 use lusd_ceph::{Cluster, Error, OwnerNote, OwnerNotes};
@@ -45,6 +46,12 @@ pub trait Rados: Send + Sync + 'static {
     /// Returns how long each thread of the process has waited for a CPU. The simulation overrides this.
     fn cpu_waits(&self) -> CpuWaits {
         CpuWaits::read()
+    }
+
+    /// Returns the epoch of the newest OSD map if it can be had without a monitor command, which Ceph would add to its
+    /// audit log.
+    fn unaudited_osdmap_epoch(&self) -> Boxed<'static, Option<u64>> {
+        Box::pin(async { None })
     }
 }
 
@@ -104,6 +111,9 @@ pub trait RadosClient: Send + Sync + 'static {
 
     /// Reads the geometry of an LU's image without opening it, so other clients are unaffected.
     fn read_geometry(&self, lu: &Arc<Lu>) -> Boxed<'static, Result<Geometry, Error>>;
+
+    /// Completes once the pools to which an LU migrates have answered. An error counts as an answer.
+    fn ping_destination<'a>(&'a self, migration: &'a Migration) -> Boxed<'a, ()>;
 
     /// Lists the holders of the exclusive lock of an LU's image without opening it.
     fn lockers<'a>(&'a self, lu: &'a Lu) -> Boxed<'a, Result<Vec<LockHolder>, Error>>;

@@ -36,6 +36,7 @@ use lus_map::liveness::limits::{BACKLOG_TIMEOUT, CUT_THRESHOLD, PING_TIMEOUT};
 use lus_map::{Code, HealthSubject, InstanceKey, LuId, LusMap};
 use lus_map_store::{MapStore, MapWatch, StoreError};
 use lusd_block::service::BlockService;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior};
@@ -72,6 +73,10 @@ pub struct Condition {
     pub(crate) is_self_isolated: AtomicBool,
     /// Set by the watchdog while neither monitors nor OSDs respond. The daemon need not be isolated then.
     pub(crate) lacks_rados: AtomicBool,
+    /// Set by the watchdog while no OSD responds, although they respond to another daemon by now.
+    pub(crate) lags_behind_peers: AtomicBool,
+    /// The start of the current series of new RADOS clients that have timed out.
+    pub(crate) unreachable_since: Mutex<Option<Instant>>,
     /// Outlives the watchdog, because the other daemons declare this one down before a hang is certain.
     thread: watch::Sender<ThreadState>,
 }
@@ -236,7 +241,11 @@ impl Watchdog {
         if let Some(period) = &pulses.prompt {
             peers.set_osds_answered(period.clone());
         }
-        let is_cut_off = pulses.osd_silence(now).is_some_and(|period| peers.osds_answered_a_peer(period));
+        let silence = pulses.osd_silence(now);
+        let lags = silence.is_some() && peers.osds_answered_a_peer(now - PING_TIMEOUT..=now - PING_TIMEOUT);
+        self.condition.lags_behind_peers.store(lags, Relaxed);
+        peers.set_unreachable_since(*self.condition.unreachable_since.lock());
+        let is_cut_off = silence.is_some_and(|period| peers.osds_answered_a_peer(period));
         self.report_silence("the OSDs", is_cut_off);
         is_cut_off
     }

@@ -304,6 +304,14 @@ impl Service {
         answers.wait_for(|(answered, _)| *answered >= call).await.map_or(u32::MAX, |answer| answer.1)
     }
 
+    /// Like [`newest_epoch`](Self::newest_epoch), but returns `None` without a monitor session, or after a second.
+    pub async fn newest_epoch_if_connected(&self) -> Option<u32> {
+        if self.view.borrow().is_none() {
+            return None;
+        }
+        tokio::time::timeout(std::time::Duration::from_secs(1), self.newest_epoch()).await.ok()
+    }
+
     /// Returns the counters.
     pub fn counts(&self) -> Counts {
         Counts::of(&self.counters)

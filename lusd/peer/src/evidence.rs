@@ -23,6 +23,8 @@ pub(crate) struct Report {
     silent_portals: Vec<IpAddr>,
     /// The age of the last reply from an OSD to the sender's control client. Daemons before 0.7 send none.
     progress: Option<Duration>,
+    /// How long the sender's new RADOS clients have been timing out. Daemons before 0.10 send none.
+    unreachable: Option<Duration>,
 }
 
 /// This daemon's observations, and the latest report of each other daemon with its time of arrival.
@@ -31,6 +33,7 @@ pub(crate) struct Evidence {
     osds: Option<RangeInclusive<Instant>>,
     silent_portals: Vec<IpAddr>,
     progress: Option<Instant>,
+    unreachable_since: Option<Instant>,
     received: BTreeMap<InstanceKey, (Instant, Report)>,
 }
 
@@ -40,6 +43,7 @@ impl Evidence {
             osds: self.osds.as_ref().map(|period| (now - *period.start(), now - *period.end())),
             silent_portals: self.silent_portals.clone(),
             progress: self.progress.map(|at| now - at),
+            unreachable: self.unreachable_since.map(|since| now - since),
         }
     }
 
@@ -57,6 +61,14 @@ impl Evidence {
         recent.map(|(key, _)| key.clone()).collect()
     }
 
+    /// See [`LinkSnapshot::unreachable_since`](crate::LinkSnapshot::unreachable_since).
+    pub(crate) fn unreachable_since(&self, now: Instant) -> BTreeMap<InstanceKey, Instant> {
+        let recent = self.received.iter().filter(|(_, (at, _))| now - *at <= REPORT_AGE_MAX);
+        recent
+            .filter_map(|(key, (at, report))| Some((key.clone(), at.checked_sub(report.unreachable?)?)))
+            .collect()
+    }
+
     fn osds_answered(&self, period: &RangeInclusive<Instant>) -> bool {
         self.received.values().filter(|(at, _)| at >= period.end()).any(|(at, report)| {
             report
@@ -70,6 +82,11 @@ impl Peers {
     /// Sets the time of the last reply from an OSD to this daemon's control client.
     pub fn set_progress(&self, at: Instant) {
         self.0.evidence.lock().progress = Some(at);
+    }
+
+    /// Sets since when this daemon's new RADOS clients have been timing out, if they are.
+    pub fn set_unreachable_since(&self, since: Option<Instant>) {
+        self.0.evidence.lock().unreachable_since = since;
     }
 
     /// Sets the latest period in which the OSDs answered every ping of this daemon promptly.

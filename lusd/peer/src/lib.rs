@@ -31,6 +31,7 @@ use std::time::Duration;
 use anyhow::Context;
 use lus_map::liveness::connectivity::{Connectivity, Reach};
 use lus_map::liveness::limits::HEARTBEAT_INTERVAL;
+use lus_map::liveness::obsolescence::Obsolescence;
 use lus_map::peer::PeerKey;
 use lus_map::{DaemonId, Epoch, InstanceKey, LusMap};
 use parking_lot::{Mutex, MutexGuard};
@@ -106,8 +107,9 @@ struct Shared {
     connectivity: watch::Sender<LinkSnapshot>,
     /// True while RADOS is not responding to this daemon.
     cut: AtomicBool,
-    /// The highest map epoch in any heartbeat from another daemon.
-    newest_epoch: AtomicU64,
+    /// The highest required epoch in any heartbeat from another daemon.
+    required_epoch: AtomicU64,
+    obsolescence: Mutex<Obsolescence>,
     /// Notified when a peer's clock shows that this daemon was paused together with its own clock, as in a suspended
     /// VM.
     paused: Notify,
@@ -129,11 +131,19 @@ pub struct LinkSnapshot {
     /// The daemon instances whose control client has had a reply from an OSD within
     /// [`WATCH_TIMEOUT`](lus_map::liveness::limits::WATCH_TIMEOUT).
     pub progressing: BTreeSet<InstanceKey>,
+    /// The daemon instances that cannot reach Ceph even with new RADOS clients, each with the start of that.
+    pub unreachable_since: BTreeMap<InstanceKey, Instant>,
 }
 
 impl Default for LinkSnapshot {
     fn default() -> Self {
-        Self { at: Instant::now(), connectivity: Arc::default(), elected: None, progressing: BTreeSet::new() }
+        Self {
+            at: Instant::now(),
+            connectivity: Arc::default(),
+            elected: None,
+            progressing: BTreeSet::new(),
+            unreachable_since: BTreeMap::new(),
+        }
     }
 }
 
@@ -220,7 +230,8 @@ impl Peers {
             reach: watch::Sender::default(),
             connectivity: watch::Sender::default(),
             cut: AtomicBool::new(false),
-            newest_epoch: AtomicU64::new(0),
+            required_epoch: AtomicU64::new(0),
+            obsolescence: Mutex::default(),
             paused: Notify::new(),
             ballots,
             evidence: Mutex::default(),
@@ -285,9 +296,9 @@ impl Peers {
         self.0.table().acknowledge_pauses(pauses);
     }
 
-    /// Returns the highest map epoch that any other daemon has reported in a heartbeat.
-    pub fn newest_epoch(&self) -> lus_map::Epoch {
-        lus_map::Epoch(self.0.newest_epoch.load(Relaxed))
+    /// Returns the oldest map epoch under which this daemon may serve, according to the other daemons.
+    pub fn required_epoch(&self) -> lus_map::Epoch {
+        lus_map::Epoch(self.0.required_epoch.load(Relaxed))
     }
 
     /// Sets whether heartbeats report this daemon as cut off from RADOS. A change is sent immediately.
@@ -349,7 +360,14 @@ impl Shared {
         let elected = self.ballots().elected();
         let at = Instant::now();
         let progressing = self.evidence.lock().progressing(at);
-        self.connectivity.send_replace(LinkSnapshot { at, connectivity, elected, progressing });
+        let unreachable_since = self.evidence.lock().unreachable_since(at);
+        self.connectivity.send_replace(LinkSnapshot {
+            at,
+            connectivity,
+            elected,
+            progressing,
+            unreachable_since,
+        });
         let changed = self.reach.send_if_modified(|sent| {
             let changed = *sent != reach;
             *sent = reach;

@@ -48,6 +48,9 @@ struct Beat {
     echo: Option<u64>,
     /// The epoch of the sender's map.
     epoch: u64,
+    /// The oldest epoch under which the receiver may still serve. Daemons before 0.10 send none.
+    #[serde(default)]
+    required_epoch: Option<u64>,
     /// The reachability of each peer from the sender.
     reach: Vec<(WireInstance, Reach)>,
     /// True if RADOS is not responding to the sender.
@@ -141,10 +144,12 @@ async fn send_heartbeats(
         let reach = shared.reach.borrow().iter().map(|(key, reach)| (key.into(), *reach)).collect();
         let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
         let echo = shared.table().clock(peer).newest().map(micros);
+        let map = shared.maps.borrow().clone();
         let beat = Beat {
             clock: micros(shared.now()),
             echo,
-            epoch: shared.maps.borrow().epoch().0,
+            epoch: map.epoch().0,
+            required_epoch: Some(shared.obsolescence.lock().required_epoch(&map).0),
             reach,
             cut: shared.cut.load(Relaxed),
             ballots: shared.ballots().take(peer),
@@ -181,7 +186,7 @@ async fn receive_heartbeats(
         };
         timeout(QUIET_MAX, read).await.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
         let beat: Beat = serde_json::from_slice(&frame)?;
-        shared.newest_epoch.fetch_max(beat.epoch, Relaxed);
+        shared.required_epoch.fetch_max(beat.required_epoch.unwrap_or(beat.epoch), Relaxed);
         shared.evidence.lock().receive(peer, beat.evidence, Instant::now());
         let peer_reach =
             beat.reach.iter().filter_map(|(start, reach)| Some((start.key()?, *reach))).collect();

@@ -220,6 +220,14 @@ impl RadosClient for SimClient {
         Box::pin(async move { env.query(client.submit(header(lu), move |_| Ok(geometry(lu)))).await })
     }
 
+    fn ping_destination<'a>(&'a self, _: &'a lus_map::Migration) -> Boxed<'a, ()> {
+        Box::pin(async {
+            while self.env.rados.state().is_destination_stalled {
+                sleep(Duration::from_millis(100)).await;
+            }
+        })
+    }
+
     fn lockers<'a>(&'a self, lu: &'a Lu) -> Boxed<'a, Result<Vec<LockHolder>, Error>> {
         let lu = lu_index(&lu.id);
         Box::pin(async move {

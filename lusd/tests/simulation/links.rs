@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use lus_map::liveness::connectivity::Reach;
 use lus_map::liveness::limits::{HEARTBEAT_INTERVAL, WATCH_TIMEOUT};
+use lus_map::liveness::obsolescence::Obsolescence;
 use lus_map::{Epoch, InstanceKey};
 use lusd_control::links::PeerLinks;
 use lusd_peer::LinkSnapshot;
@@ -111,15 +112,18 @@ pub(crate) struct Links {
     reach: Mutex<BTreeMap<InstanceKey, Reach>>,
     /// The clock value in each peer's last heartbeat.
     clocks: Mutex<BTreeMap<InstanceKey, Duration>>,
-    /// The highest map epoch in any peer's heartbeat.
-    newest_epoch: AtomicU64,
+    /// The highest required epoch in any peer's heartbeat.
+    required_epoch: AtomicU64,
+    obsolescence: Mutex<Obsolescence>,
+    /// Since when new RADOS clients have been timing out, as sent in this daemon's heartbeats. Only tests set this.
+    pub(crate) unreachable_since: Mutex<Option<Instant>>,
     /// Raft election messages that are not processed yet, each with the id of its sender's set of voters.
     ballots: Mutex<Vec<(u64, Vec<u8>)>>,
 }
 
 impl Links {
     pub(crate) fn new() -> Arc<Self> {
-        let (connectivity, cut, progress, reach, clocks, newest_epoch, ballots) = Default::default();
+        let (connectivity, cut, progress, reach, clocks, required_epoch, ballots) = Default::default();
         Arc::new(Self {
             begun: Instant::now(),
             connectivity,
@@ -127,7 +131,9 @@ impl Links {
             progress,
             reach,
             clocks,
-            newest_epoch,
+            required_epoch,
+            obsolescence: Mutex::default(),
+            unreachable_since: Mutex::default(),
             ballots,
         })
     }
@@ -138,8 +144,8 @@ impl PeerLinks for Links {
         self.connectivity.subscribe()
     }
 
-    fn newest_epoch(&self) -> Epoch {
-        Epoch(self.newest_epoch.load(SeqCst))
+    fn required_epoch(&self) -> Epoch {
+        Epoch(self.required_epoch.load(SeqCst))
     }
 
     fn set_cut(&self, cut: bool) {
@@ -173,7 +179,7 @@ pub(crate) async fn run(world: Arc<World>, me: Arc<Daemon>) {
         let (now, at) = (me.links.now(), Instant::now());
         let map = me.maps.borrow().clone();
         let up = map.daemons().filter(|daemon| daemon.state.is_up()).map(|daemon| daemon.key());
-        let mut progressing = BTreeSet::new();
+        let (mut progressing, mut unreachable_since) = (BTreeSet::new(), BTreeMap::new());
         for key in up.filter(|key| *key != me.me) {
             let Some(other) = world.network.instance(&key) else { continue };
             let link = links.entry(key.clone()).or_insert(Link { open: false, heard: at });
@@ -196,7 +202,10 @@ pub(crate) async fn run(world: Arc<World>, me: Arc<Daemon>) {
                     table.opened(&key, reached);
                 }
                 link.heard = at;
-                me.links.newest_epoch.fetch_max(other.maps.borrow().epoch().0, SeqCst);
+                let required = lock(&other.links.obsolescence).required_epoch(&other.maps.borrow());
+                me.links.required_epoch.fetch_max(required.0, SeqCst);
+                unreachable_since
+                    .extend(lock(&other.links.unreachable_since).map(|since| (key.clone(), since)));
                 if lock(&other.links.progress).is_some_and(|last| at - last < WATCH_TIMEOUT) {
                     progressing.insert(key.clone());
                 }
@@ -246,6 +255,7 @@ pub(crate) async fn run(world: Arc<World>, me: Arc<Daemon>) {
             connectivity: Arc::new(seen),
             elected: elector.leader().map(Epoch),
             progressing,
+            unreachable_since,
         });
         sleep(HEARTBEAT_INTERVAL).await;
     }

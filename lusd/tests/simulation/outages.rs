@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lus_map::Flag;
-use lus_map::change::flags;
+use lus_map::change::{flags, lu};
 use tokio::time::{Instant, sleep};
 
-use crate::world::{ProcessFault, World};
+use crate::world::{ProcessFault, World, lu_name};
 use crate::{fault, takeover};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -58,9 +58,13 @@ async fn daemon_that_is_cut_off_alone_resets_its_sessions_with_or_without_its_li
 }
 
 #[tokio::test(flavor = "local", start_paused = true)]
-async fn daemon_resets_its_sessions_when_a_peer_has_a_newer_map() {
+async fn daemon_resets_its_sessions_only_when_a_newer_map_makes_its_own_obsolete() {
     let world = takeover::start(2, 2).await;
     world.nodes()[0].machine.link.shut();
-    world.administer(|map, origin| flags::set(map, origin, Flag::NoFailover)).await;
+    for flag in [Flag::NoFailover, Flag::NoMove] {
+        assert!(world.administer(|map, origin| flags::set(map, origin, flag)).await);
+    }
+    assert_eq!(isolated_after(&world, 1).await, None);
+    assert!(world.administer(|map, origin| lu::release(map, origin, &lu_name(0))).await);
     assert!(isolated_after(&world, 1).await.is_some_and(|after| after <= 4));
 }

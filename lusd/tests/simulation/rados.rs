@@ -86,6 +86,8 @@ pub(crate) struct State {
     pub(crate) fences: Vec<String>,
     /// Clients in which opening an image never returns.
     pub(crate) hung_opens: BTreeSet<String>,
+    /// True while the pools to which LUs migrate do not answer.
+    pub(crate) is_destination_stalled: bool,
 }
 
 /// The simulated Ceph cluster: its monitors and OSDs.
@@ -224,6 +226,7 @@ impl Rados {
             stall_drops_watches: false,
             fences: Vec::new(),
             hung_opens: BTreeSet::new(),
+            is_destination_stalled: false,
         };
         let rados = Arc::new(Self { sim, state: Mutex::new(state), osds: Valve::default() });
         tokio::spawn(rados.clone().expire_watches());

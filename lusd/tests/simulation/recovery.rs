@@ -5,11 +5,14 @@ use std::time::Duration;
 
 use lus_map::change::{flags, lu, operation};
 use lus_map::{Backend, Flag, ImageSpec, Migration};
+use lus_map_store::ObjectEvent;
 use lusd_scsi::AccessState;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::image::header;
 use crate::overload::Subject;
+use crate::rados::Client;
+use crate::sim::lock;
 use crate::takeover;
 use crate::world::{ProcessFault, World, lu_id, lu_name};
 
@@ -91,6 +94,27 @@ async fn daemon_that_never_reconnects_is_declared_down() {
 }
 
 #[tokio::test(flavor = "local", start_paused = true)]
+async fn daemon_that_reconnects_last_keeps_its_sessions_if_the_map_changes_without_concerning_it() {
+    for late in 0..3 {
+        let subject = outage(40, late).await;
+        sleep(10 * SECOND).await;
+        assert!(subject.world.administer(|map, origin| flags::set(map, origin, Flag::NoOut)).await);
+        assert_eq!(subject.down_within(20).await, None, "daemon {late}");
+        assert!(!subject.daemon.service.block.is_isolated(), "daemon {late}");
+    }
+}
+
+#[tokio::test(flavor = "local", start_paused = true)]
+async fn daemon_whose_new_clients_fail_too_is_declared_down_soon_after_the_outage() {
+    for late in 0..3 {
+        let subject = outage(40, late).await;
+        *lock(&subject.daemon.links.unreachable_since) = Some(Instant::now() - 35 * SECOND);
+        assert_eq!(subject.down_within(14).await, None, "the outage does not count for daemon {late}");
+        assert!(subject.down_within(8).await.is_some(), "daemon {late}");
+    }
+}
+
+#[tokio::test(flavor = "local", start_paused = true)]
 async fn outage_does_not_delay_the_failover_of_a_daemon_that_dies_or_is_cut_off_after_its_recovery() {
     for late in 0..3 {
         let subject = outage(40, late).await;
@@ -152,13 +176,14 @@ async fn outage_while_a_suspect_image_is_acquired_is_not_taken_for_a_hang() {
     until(|| daemon.serves(0)).await;
 }
 
-#[tokio::test(flavor = "local", start_paused = true)]
-async fn outage_does_not_end_the_pause_of_a_migration() {
+/// Pauses the only LU for a migration. Returns the command's client, and the number of fences so far.
+async fn pause_for_migration() -> (Arc<World>, Client, usize) {
     let world = takeover::start(2, 1).await;
     // A rebalance would start the timeout again at another daemon.
     world.administer(|map, origin| flags::set(map, origin, Flag::NoMove)).await;
     let (seen, before) = (world.map().lu(&lu_id(0)).expect("an LU").clone(), fences(&world));
     let Backend::Rbd { image, image_id } = seen.backend.clone() else { panic!("an image") };
+    let command = world.external_client();
     let migration = Migration {
         to: ImageSpec::new("ssd", "", "new").unwrap(),
         data_pool: None,
@@ -166,12 +191,35 @@ async fn outage_does_not_end_the_pause_of_a_migration() {
         from: image,
         from_id: image_id,
         from_pool_id: None,
-        by: world.external_client().addr.parse().unwrap(),
+        by: command.addr.parse().unwrap(),
         abort: None,
     };
     assert!(world.administer(|map, origin| lu::migrate(map, origin, &seen, &migration, true)).await);
     until(|| world.rados.state().images[0].lock.is_none()).await;
     sleep(2 * SECOND).await;
+    (world, command, before)
+}
+
+#[tokio::test(flavor = "local", start_paused = true)]
+async fn stalled_destination_extends_the_pause_of_a_migration_while_its_command_runs() {
+    let (world, command, before) = pause_for_migration().await;
+    let objects = crate::daemon::store_of(&world, &command, None).objects();
+    let mut watch = objects.watch(&format!("lu.{}", lu_id(0)), 5 * SECOND).await.expect("a watch");
+    world.rados.state().is_destination_stalled = true;
+    let answer = async {
+        while let ObjectEvent::Notify(_, acknowledge) = watch.next().await {
+            acknowledge(command.addr.as_bytes());
+        }
+    };
+    assert!(timeout(60 * SECOND, answer).await.is_err());
+    assert_eq!(fences(&world), before, "the command has time left");
+    drop(watch);
+    until(|| world.nodes().iter().filter_map(|node| node.daemon()).any(|daemon| daemon.serves(0))).await;
+}
+
+#[tokio::test(flavor = "local", start_paused = true)]
+async fn outage_does_not_end_the_pause_of_a_migration() {
+    let (world, _, before) = pause_for_migration().await;
     stall_without_errors(&world).await;
     sleep(8 * SECOND).await;
     assert_eq!(fences(&world), before, "the command has time left");

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   every 2 s ─┬─ clients that this instance no longer uses ───────────────────────► fence ─► record in the map
-//!              └─ leader only, if the OSD map or the LUS map changed since the last check:
+//!              └─ leader only, if the OSD map or the recorded fences changed since the last check:
 //!                   fenced clients in the map ─► `osd blocklist ls` ─► missing ────► fence ─► record in the map
 //! ```
 //!
@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lus_map::change::{daemon, fence};
-use lus_map::{ClientAddr, Code, Epoch, Fenced, HealthSubject, InstanceKey, LusMap};
+use lus_map::{ClientAddr, Code, Fenced, HealthSubject, InstanceKey, LusMap};
 use lus_map_store::{MapStore, StoreError};
 use lusd_common::health::HealthChecks;
 use tokio::sync::watch;
@@ -94,6 +94,8 @@ pub struct FenceMonitor {
     pub leads: watch::Receiver<Option<u64>>,
     /// Access to the monitors' blocklist.
     pub blocklist: Arc<dyn Blocklist>,
+    /// Calls [`Rados::unaudited_osdmap_epoch`](crate::rados::Rados::unaudited_osdmap_epoch).
+    pub unaudited_epoch: Box<dyn Fn() -> Boxed<Option<u64>> + Send + Sync>,
     /// The daemon's health checks, in which missing blocklist entries are reported.
     pub health_checks: Arc<HealthChecks>,
 }
@@ -132,7 +134,7 @@ impl FenceMonitor {
                 seen = None;
                 continue;
             }
-            let checked = self.restore_missing(seen, &mut reported).await;
+            let checked = self.restore_missing(seen.as_ref(), &mut reported).await;
             let failure = match &checked {
                 Err(MaintenanceError::Fence(error)) => {
                     Some(format!("the leader cannot check or restore the fences: {error}"))
@@ -169,19 +171,28 @@ impl FenceMonitor {
         Ok((fenced.into_iter().map(|fenced| fenced.addr).collect(), osd_epoch))
     }
 
-    /// Restores the blocklist entries of fenced RADOS clients if they have disappeared. Does nothing if the epochs of
-    /// the OSD map and the LUS map still equal `seen`. Returns the two epochs that were checked.
+    /// Restores the blocklist entries of fenced RADOS clients if they have disappeared. Does nothing if the OSD map's
+    /// epoch and the fences still equal `seen`. Returns the epoch and the fences that were checked.
     async fn restore_missing(
         &self,
-        seen: Option<(u64, Epoch)>,
+        seen: Option<&(u64, Vec<Fenced>)>,
         reported: &mut ReportedFences,
-    ) -> Result<(u64, Epoch), MaintenanceError> {
-        let map = self.maps.borrow().clone();
-        let now = (self.blocklist.epoch().await?, map.epoch());
-        if seen == Some(now) {
+    ) -> Result<(u64, Vec<Fenced>), MaintenanceError> {
+        let fences = Vec::from_iter(self.maps.borrow().daemons().flat_map(|daemon| &daemon.fenced).cloned());
+        if fences.is_empty() {
+            self.report_short_fences(&[], reported);
+            return Ok((0, fences));
+        }
+        if let Some((epoch, _)) = seen.filter(|(_, checked)| *checked == fences)
+            && (self.unaudited_epoch)().await == Some(*epoch)
+        {
+            return Ok((*epoch, fences));
+        }
+        let now = (self.blocklist.epoch().await?, fences);
+        if seen == Some(&now) {
             return Ok(now);
         }
-        let fenced = map.daemons().flat_map(|daemon| &daemon.fenced);
+        let fenced = now.1.iter();
         // Skip fences newer than this OSD epoch: the monitor that we ask may lag behind the monitor that confirmed
         // those fences.
         let expected = fenced.filter(|fenced| fenced.osd_epoch <= now.0).map(|fenced| fenced.addr.clone());

@@ -20,6 +20,7 @@
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use lus_map::change::{daemon, floating, leader, placement};
@@ -40,6 +41,7 @@ use super::errors::is_map_lost;
 use crate::owner::SuspectedDaemons;
 use crate::rados::fencer::FenceError;
 use crate::recovery::Recovery;
+use crate::watchdog::Condition;
 
 /// The leader polls its lease once a second. Once in this many polls, it checks whether to rebalance the LUs.
 const POLLS_PER_BALANCE: u32 = 5;
@@ -95,6 +97,7 @@ pub struct Driver {
     evidence: HeartbeatDetector,
     /// `None` only in a simulation that disables a rule of `judge`, whose absence this would hide.
     recovery: Option<Recovery>,
+    condition: Arc<Condition>,
     roll: Job<(Instant, Result<NotifyProbe, StoreError>)>,
     /// Daemon instances that are considered dead because of missed heartbeats, each with the time of detection.
     dead: Vec<(Instant, Verdict)>,
@@ -140,6 +143,7 @@ impl Driver {
             links: None,
             suspects: Arc::default(),
             recovery: Some(Recovery::default()),
+            condition: Arc::default(),
             roll: None,
             dead: Vec::new(),
             renewed: None,
@@ -175,6 +179,11 @@ impl Driver {
     /// Adds failure detection from peer heartbeats. Daemons that appear to have failed are published in `suspects`.
     pub fn with_links(self, links: watch::Receiver<Links>, suspects: Arc<SuspectedDaemons>) -> Self {
         Self { links: Some(links), suspects, ..self }
+    }
+
+    /// Lets the task see from the watchdog whether the monitors answer.
+    pub fn with_condition(self, condition: Arc<Condition>) -> Self {
+        Self { condition, ..self }
     }
 
     /// Replaces the rules of both detectors of dead daemons (by RADOS watches and by heartbeats), so that the
@@ -280,6 +289,8 @@ impl Driver {
             heard
         });
         recovery.record_poll(asked, Instant::now(), healthy);
+        let has_monitors = !self.condition.lacks_monitors.load(Relaxed);
+        recovery.record_reachability(Instant::now(), has_monitors, &links.borrow().unreachable_since);
     }
 
     /// Returns whether a daemon is running, and may only be slow to reconnect after an outage of Ceph.
@@ -292,8 +303,8 @@ impl Driver {
                 .is_some_and(|links| links.borrow().connectivity.reach(key) == Reach::Connected)
     }
 
-    /// While this holds, map changes that can wait are left out. A daemon that cannot read a newer map takes it for a sign
-    /// that it was replaced, and resets its sessions.
+    /// While this holds, map changes that can wait are left out. A daemon that cannot read the map resets its sessions
+    /// when a disk or a portal moves.
     fn is_any_reconnecting(&self) -> bool {
         self.map.daemons().any(|daemon| self.is_reconnecting(&daemon.key()))
     }

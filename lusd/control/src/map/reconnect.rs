@@ -15,7 +15,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use lus_map::LusMap;
-use lus_map_store::{MapStore, MapWatch};
+use lus_map_store::{MapStore, MapWatch, StoreError};
 use lusd_block::service::BlockService;
 use lusd_ceph::{Cluster, ClusterOptions};
 use tracing::{debug, info};
@@ -86,6 +86,10 @@ impl Reconnector {
 
     /// Reads the map through a new RADOS client.
     async fn read_with_new_client(&self, cause: &Cause) -> Option<Arc<LusMap>> {
+        self.try_new_client(cause).await.ok()
+    }
+
+    async fn try_new_client(&self, cause: &Cause) -> Result<Arc<LusMap>, StoreError> {
         let mut options = self.options.clone();
         if let Some(timeout) = cause.step_timeout {
             for name in ["client_mount_timeout", "rados_mon_op_timeout", "rados_osd_op_timeout"] {
@@ -94,8 +98,8 @@ impl Reconnector {
         }
         let read = async {
             let client = Cluster::connect(options).await?;
-            anyhow::Ok(MapStore::open(&client.pool(&self.pool, None).await?).load().await?)
+            MapStore::open(&client.pool(&self.pool, None).await?).load().await
         };
-        read.await.inspect_err(|error| debug!(%error, "a new client cannot read the map")).ok()
+        read.await.inspect_err(|error| debug!(%error, "a new client cannot read the map"))
     }
 }

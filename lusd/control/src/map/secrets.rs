@@ -1,10 +1,38 @@
 //! Loads the CHAP secrets from RADOS and keeps the login authenticator up to date.
 
+use std::sync::Arc;
+use std::time::Duration;
+
 use anyhow::{Context, anyhow};
-use lus_map::secrets::{CHALLENGE_KEY_BYTES, SECRETS_NAMESPACE};
-use lus_map_store::{SecretStore, SecretWatch, StoreError};
+use lus_map::secrets::{CHALLENGE_KEY_BYTES, SECRETS_NAMESPACE, SECRETS_OBJECT};
+use lus_map::{Code, HealthSubject, command};
+use lus_map_store::{SecretRefresher, SecretStore, SecretWatch, SecretsFailure, StoreError};
 use lusd_ceph::Cluster;
+use lusd_common::health::HealthChecks;
 use tracing::info;
+
+/// How long the secrets may be unreadable before health reports that. Long enough for the peering of their placement group.
+const REPORT_AFTER: Duration = Duration::from_secs(5);
+
+/// Keeps a health check raised while the secrets cannot be read. Runs until the future is dropped.
+pub(crate) async fn report(secrets: SecretRefresher, pool: String, health_checks: Arc<HealthChecks>) {
+    let describe = |failure| match failure {
+        SecretsFailure::NoAnswer => format!("pool '{pool}' does not answer; see: ceph health detail"),
+        SecretsFailure::Missing => "they are gone; to restore a backup: lus map restore FILE".to_owned(),
+        SecretsFailure::Damaged => format!(
+            "they are damaged; if you have a backup with its secrets file, run: {} && lus map restore FILE",
+            command!("rados -p {} -N {} rm {}", pool, SECRETS_NAMESPACE, SECRETS_OBJECT)
+        ),
+        SecretsFailure::Ceph(error) => error,
+    };
+    loop {
+        let text = secrets.failure(REPORT_AFTER).map(|failure| {
+            format!("the daemon refuses new hosts, because it cannot read the secrets: {}", describe(failure))
+        });
+        health_checks.replace(Code::DaemonSecrets, text.map(|text| (HealthSubject::Daemon, text)));
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
+}
 
 /// Reads the secrets and tracks changes until the returned watch is dropped. A daemon that cannot read them must not
 /// accept logins, because it would not know which hosts have to authenticate.

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use lus_map::{Lu, LusMap, Timestamp, change};
+use lus_map::{ClientAddr, Lu, LusMap, Timestamp, change};
 use tokio::time::Instant;
 use tracing::{info, warn};
 
@@ -36,12 +36,21 @@ impl Task {
         let deadline = known.map_or(asked + PAUSE_TIMEOUT, |(_, deadline)| deadline);
         if asked < deadline {
             let mut wanted = self.wanted.clone();
-            tokio::select! {
+            let probes = async {
+                let _ = tokio::join!(self.shared.newest_map(), client.read_geometry(lu));
+                // Hosts need not wait for the destination once the command is gone.
+                tokio::select! {
+                    biased;
+                    () = client.ping_destination(migration) => Instant::now(),
+                    last_seen = self.await_end_of_command(lu, &migration.by) => last_seen,
+                }
+            };
+            let stall_end = tokio::select! {
                 biased;
-                _ = wanted.changed() => {}
-                _ = async { tokio::join!(self.shared.newest_map(), client.read_geometry(lu)) } => {}
-            }
-            self.held = Some((held, deadline + asked.elapsed()));
+                _ = wanted.changed() => Instant::now(),
+                end = probes => end,
+            };
+            self.held = Some((held, deadline + (stall_end - asked)));
             return Some(Instant::now() + PROBE_INTERVAL);
         }
         match self.try_reclaim(lu, held, client).await {
@@ -55,6 +64,18 @@ impl Task {
             }
         }
         None
+    }
+
+    /// Waits until a command no longer answers. Returns when it last did, or the time of this call.
+    async fn await_end_of_command(&self, lu: &Lu, command: &ClientAddr) -> Instant {
+        loop {
+            let last_seen = Instant::now();
+            tokio::time::sleep(PROBE_INTERVAL).await;
+            let silent = self.shared.records.unresponsive_commands(lu, vec![command.clone()]).await;
+            if silent.is_ok_and(|silent| !silent.is_empty()) {
+                return last_seen;
+            }
+        }
     }
 
     fn is_placed_here(&self, map: &LusMap, lu: &Lu) -> bool {

@@ -57,6 +57,11 @@ impl Rados for Ceph {
             Ok(wrap(cluster, Some(native), spaces)?)
         })
     }
+
+    fn unaudited_osdmap_epoch(&self) -> Boxed<'static, Option<u64>> {
+        let native = self.native.clone();
+        Box::pin(async move { native.newest_epoch_if_connected().await.map(u64::from) })
+    }
 }
 
 /// Coalesces the reads of each pool's librbd options, by pool ID. One read costs a quarter of the CPU time of an open.
@@ -184,6 +189,10 @@ impl RadosClient for CephClient {
 
     fn read_geometry(&self, lu: &Arc<Lu>) -> Boxed<'static, Result<Geometry, Error>> {
         Box::pin(read_geometry(self.cluster.clone(), self.pool_options.clone(), lu.clone()))
+    }
+
+    fn ping_destination<'a>(&'a self, migration: &'a lus_map::Migration) -> Boxed<'a, ()> {
+        Box::pin(async { drop(super::probe::destination(&self.cluster, migration).await) })
     }
 
     fn lockers<'a>(&'a self, lu: &'a Lu) -> Boxed<'a, Result<Vec<LockHolder>, Error>> {

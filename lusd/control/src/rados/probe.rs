@@ -1,8 +1,8 @@
 //! Checks whether a RADOS client could serve an image or write to a pool, without opening the image and without changing anything.
 
 use lus_map::request::PoolRef;
-use lus_map::{Backend, ImageSpec, Lu, advice, command};
-use lusd_ceph::{Chain, Cluster, Error, Features, Pool, ReadOp};
+use lus_map::{Backend, ImageSpec, Lu, Migration, advice, command};
+use lusd_ceph::{Chain, Cluster, Error, Features, Image, Pool, ReadOp};
 
 use super::images::{check_image, pool_of};
 
@@ -82,6 +82,23 @@ pub async fn disk(client: &Cluster, lu: &Lu) -> Result<(), ProbeError> {
 pub async fn pool(client: &Cluster, pool: &PoolRef) -> Result<(), Error> {
     client.wait_for_latest_osdmap().await?;
     may_use(&client.pool_by_id(pool.id, Some(&pool.namespace)).await?, true).await
+}
+
+/// Waits until the OSDs have answered for the objects that librbd uses to create the destination of `migration`.
+pub(super) async fn destination(client: &Cluster, migration: &Migration) -> Result<(), Error> {
+    let to = &migration.to;
+    let pool = client.pool(to.pool(), Some(to.namespace())).await?;
+    for object in
+        ["rbd_directory", "rbd_info", "rbd_mirroring", "rbd_trash", &format!("rbd_id.{}", to.image())]
+    {
+        pool.probe_object(object).await?;
+    }
+    if let Some(id) = pool.image_id(to.image()).await? {
+        pool.probe_object(&Image::header_object_of(&id)).await?;
+        pool.probe_object(&format!("rbd_object_map.{id}")).await?;
+    }
+    let Some(data_pool) = &migration.data_pool else { return Ok(()) };
+    client.pool(data_pool, Some(to.namespace())).await?.probe_object("rbd_info").await
 }
 
 /// Checks that the client's caps allow reading from `pool`, or writing if `writes` is set, with an operation on a

@@ -1,7 +1,7 @@
 //! Tells an outage of Ceph from a daemon that is cut off, while neither monitors nor OSDs respond (decision 18).
 //!
 //! Such a daemon cannot learn from Ceph that it was replaced. But only another daemon can replace it, and that daemon
-//! then has a newer map.
+//! then has a map that makes its own [obsolete](lus_map::liveness::obsolescence).
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ const LOST_NODE_TIMEOUT: Duration = Duration::from_secs(45);
 pub(super) fn silence_timeout(map: &LusMap, me: &InstanceKey, peers: Option<&dyn PeerLinks>) -> Duration {
     let mut linked = 1;
     if let Some(peers) = peers {
-        if peers.newest_epoch() > map.epoch() {
+        if peers.required_epoch() > map.epoch() {
             return PING_TIMEOUT;
         }
         let links = peers.connectivity().borrow().clone();

@@ -76,6 +76,7 @@ async fn start(mons: &Mons) -> (MapStore, Arc<HealthChecks>) {
         maps: follow.maps(),
         leads: watch::channel(Some(1)).1,
         blocklist: Arc::new(mons.clone()),
+        unaudited_epoch: Box::new(|| Box::pin(async { None })),
         health_checks: Arc::default(),
     };
     let health_checks = monitor.health_checks.clone();

@@ -2,9 +2,16 @@
 //!
 //! After a long partition, TCP's backoff keeps the daemon's connections silent for up to two minutes more. A new RADOS
 //! client has new connections, and reads the map as soon as the network is back.
+//!
+//! The other daemons are told if new clients time out too. That tells a daemon that is cut off from one that only waits for
+//! its backoff after an outage.
+
+use std::sync::atomic::Ordering::Relaxed;
 
 use lus_map::{InstanceKey, LusMap, Timestamp};
-use tokio::time::sleep;
+use lus_map_store::StoreError;
+use lusd_ceph::Errno;
+use tokio::time::{Instant, sleep};
 
 use super::Reconnector;
 use super::causes::DECLARED_DOWN;
@@ -15,10 +22,19 @@ impl Reconnector {
     pub(super) async fn until_declared_down(&self) -> EndReason {
         let map_created = self.follow.map().meta().created;
         let probe = || async {
-            let map = self.read_with_new_client(&DECLARED_DOWN).await?;
-            end_reason(&map, map_created, &self.turn.me)
+            self.condition.unreachable_since.lock().get_or_insert_with(Instant::now);
+            let read = self.try_new_client(&DECLARED_DOWN).await;
+            if !matches!(&read, Err(StoreError::Ceph(error)) if error.errno() == Errno::ETIMEDOUT) {
+                *self.condition.unreachable_since.lock() = None;
+            }
+            end_reason(&*read.ok()?, map_created, &self.turn.me)
         };
-        probe_while_silent(|| self.is_out_of_service(), || self.turn.store.latest(), probe).await
+        let own_read = || async {
+            let _ = self.turn.store.latest().await;
+            *self.condition.unreachable_since.lock() = None;
+        };
+        let is_silent = || self.is_out_of_service() || self.condition.lags_behind_peers.load(Relaxed);
+        probe_while_silent(is_silent, own_read, probe).await
     }
 }
 
@@ -60,7 +76,7 @@ mod tests {
     use std::time::Duration;
 
     use lus_map::{Epoch, Origin, change};
-    use tokio::time::{Instant, sleep_until, timeout};
+    use tokio::time::{sleep_until, timeout};
     use uuid::Uuid;
 
     use super::*;
