@@ -281,12 +281,13 @@ impl LogicalUnit {
         Ok(differs)
     }
 
-    /// MAXIMUM COMPARE AND WRITE LENGTH in bytes: at most 255 blocks, one RADOS object, and half the maximum transfer
-    /// length.
+    /// MAXIMUM COMPARE AND WRITE LENGTH in bytes: at most one journal entry, one RADOS object, and half the maximum
+    /// transfer length.
     pub fn compare_and_write_bytes_max(&self) -> u64 {
-        (u64::from(u8::MAX) << self.block_size.shift())
-            .min(self.limits().object_bytes)
-            .min(self.transfer_bytes_max / 2)
+        /// The data in one entry of an RBD journal. The next owner may replay only some entries of a longer write, and
+        /// journaling can be enabled at any time. At most 128 blocks, which fits the 8-bit field.
+        const JOURNAL_ENTRY_BYTES: u64 = 64 << 10;
+        JOURNAL_ENTRY_BYTES.min(self.limits().object_bytes).min(self.transfer_bytes_max / 2)
     }
 
     /// Maximum atomic write length in bytes: one RADOS object, capped by the maximum transfer length and the 16-bit

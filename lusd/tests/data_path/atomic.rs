@@ -3,6 +3,7 @@
 use lusd_block::lu::Unit;
 
 use crate::clock;
+use crate::forwarding::Cluster;
 use crate::gateway::{Gateway, HOST, OTHER_HOST, limits, until};
 use crate::initiator::{Command, Initiator, pattern, tmf};
 
@@ -52,6 +53,19 @@ fn compare_and_write_writes_only_if_the_data_matches() {
     }
     assert!(host.run(&Command::read(10, 4)).good().data == new);
     gateway.wait_memory_freed();
+}
+
+#[test]
+fn compare_and_write_across_two_objects_is_refused_on_every_path() {
+    let cluster = Cluster::start(&limits());
+    for gateway in &cluster.gateways[..2] {
+        let mut host = gateway.session();
+        assert_eq!(host.fails(&compare_and_write(8191, &[0; 1024], &[1; 1024])), INVALID_FIELD_IN_CDB);
+        assert!(host.run(&Command::read(8191, 2)).good().data == [0; 1024]);
+        for lba in [8192 - 128, 8192] {
+            host.run(&compare_and_write(lba, &vec![0; 64 << 10], &vec![0; 64 << 10])).good();
+        }
+    }
 }
 
 #[test]

@@ -81,7 +81,7 @@ impl World {
             2 => self.read(unit, at, len),
             3 => self.write_same(unit, at, len),
             4 => self.unmap(unit),
-            5 => self.compare_and_write(unit, at, len.min(24 * self.block)),
+            5 => self.compare_and_write(unit, at, len.min(16 * self.block)),
             6 => {
                 let data = self.rng.bytes(len);
                 self.run(unit, &self.command(0x8b, 0x08, at, len, data.clone())).good();

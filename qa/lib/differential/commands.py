@@ -79,6 +79,9 @@ def burst(rng: random.Random, area: range, disk_size: int, block_size: int) -> l
         offset = point - rng.choice((0, length, rng.randrange(length)))
         length += -length % block_size
         offset = max(area.start, min(offset - offset % block_size, area.stop - length))
+        if verb is Verb.COMPARE_AND_WRITE:
+            # LUS refuses one that crosses the boundary of an object or a stripe unit.
+            length = min(length, ATOMIC_MAX - offset % ATOMIC_MAX)
         source = int(rng.random() * (disk_size - length)) // block_size * block_size
         commands.append(Command(verb, offset, length, rng.choice(portals), rng.choice((0, rng.random())), rng.getrandbits(64), source))
     # The model needs to know the data of a copy in advance.

@@ -25,7 +25,7 @@ fn write_atomic(lba: u64, blocks: u16) -> [u8; 16] {
 #[test]
 fn compare_and_write_of_n_blocks_takes_2n_blocks_of_data_out() {
     let fixture = Fixture::new();
-    for (lba, blocks) in [(0, 1), (7, 255), (LAST, 1), (BLOCKS - 255, 255)] {
+    for (lba, blocks) in [(0, 1), (7, 128), (LAST, 1), (BLOCKS - 128, 128)] {
         let op = BlockOp::CompareAndWrite(range(lba, blocks));
         assert!(op.modifies());
         assert_eq!(op.exclusive_range(), Some(range(lba, blocks)));
@@ -63,17 +63,29 @@ fn compare_and_write_orwrite_and_write_atomic_refuse_data_out_of_the_wrong_lengt
 
 #[test]
 fn compare_and_write_refuses_more_blocks_than_the_block_limits_page_advertises() {
-    let small = Limits { object_bytes: 64 << 10, ..Limits::default() };
+    let small = Limits { object_bytes: 16 << 10, ..Limits::default() };
     for (config, max) in [
-        (config(), 255),
-        (LogicalUnitConfig { limits: small, ..config() }, 128),
-        (LogicalUnitConfig { block_size: BlockSize::B4096, physical_block_exponent: 0, ..config() }, 255),
+        (config(), 128),
+        (LogicalUnitConfig { limits: small, ..config() }, 32),
+        (LogicalUnitConfig { block_size: BlockSize::B4096, physical_block_exponent: 0, ..config() }, 16),
     ] {
         let fixture = Fixture::with(config);
         assert_eq!(fixture.data(&vpd(0xb0))[5], max);
         assert!(fixture.plan(&compare_and_write(0, 0, max)).is_ok());
-        if max < u8::MAX {
-            assert_eq!(fixture.error(&compare_and_write(0, 0, max + 1)), invalid_cdb_field(13, None));
+        assert_eq!(fixture.error(&compare_and_write(0, 0, max + 1)), invalid_cdb_field(13, None));
+    }
+}
+
+#[test]
+fn compare_and_write_across_two_objects_or_stripe_units_is_refused() {
+    for object in [8, 192, OBJECT] {
+        let limits = Limits { object_bytes: object * 512, ..Limits::default() };
+        let fixture = Fixture::with(LogicalUnitConfig { limits, ..config() });
+        for (lba, blocks) in [(object - 1, 1), (object - 8, 8), (object, 8)] {
+            assert!(fixture.plan(&compare_and_write(0, lba, blocks)).is_ok());
+        }
+        for (lba, blocks) in [(object - 1, 2), (2 * object - 7, 8)] {
+            assert_eq!(fixture.error(&compare_and_write(0, lba, blocks)), invalid_cdb_field(2, None));
         }
     }
 }

@@ -174,7 +174,7 @@ fn objects_of_1_mib_give_an_unmap_granularity_of_1_mib() {
 fn block_limits_page_reports_the_configured_limits() {
     for (fixture, shift) in [(Fixture::new(), 9), (Fixture::with_4k_blocks(), 12)] {
         let page = fixture.data(&vpd(0xb0));
-        assert_eq!(page[..8], [0, 0xb0, 0, 0x3c, 1, 0xff, 0, (65536u32 >> shift) as u8]);
+        assert_eq!(page[..8], [0, 0xb0, 0, 0x3c, 1, (65536u32 >> shift) as u8, 0, (65536u32 >> shift) as u8]);
         assert_eq!(be32(&page, 8), 8 << 20 >> shift, "MAXIMUM TRANSFER LENGTH");
         assert_eq!(be32(&page, 12), 4 << 20 >> shift, "OPTIMAL TRANSFER LENGTH");
         assert_eq!(be32(&page, 16), 0, "MAXIMUM PREFETCH LENGTH");

@@ -110,6 +110,17 @@ fn fused_write_happens_only_if_the_compare_matches() {
 }
 
 #[test]
+fn fused_write_across_two_objects_is_refused() {
+    const INVALID_FIELD: u16 = 0x002;
+    on_each_path(|_, mut host| {
+        let statuses = run_fused(&mut host, compare_and_write(8191, &[0; 1024], &[1; 1024]));
+        assert_eq!(statuses, [INVALID_FIELD, status::FAILED_FUSED]);
+        host.assert_reads(8191, &[0; 1024]);
+        assert_eq!(run_fused(&mut host, compare_and_write(8190, &[0; 1024], &[1; 1024])), [0, 0]);
+    });
+}
+
+#[test]
 fn incomplete_or_mismatched_fused_pair_writes_nothing() {
     let fabric = Fabric::start();
     let mut host = fabric.host(OWNER);
