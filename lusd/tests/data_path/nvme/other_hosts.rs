@@ -7,9 +7,10 @@ use lus_load::nvme::field;
 use lus_load::nvme::request::{Request, op};
 use lusd_scsi::AccessState;
 use lusd_tasks::forward::PARTITION_TIMEOUT;
+use socket2::{SockFilter, SockRef};
 
 use super::host::{Host, OPTIMIZED, read, read_until_closed, status, write};
-use super::{FORWARDER, Fabric, HOST, OWNER, parameters};
+use super::{FORWARDER, Fabric, HOST, OTHER_HOST, OWNER, parameters};
 use crate::clock;
 use crate::gateway::lun;
 use crate::throttle::iops;
@@ -155,6 +156,23 @@ fn controller_without_keep_alive_does_not_expire() {
     let mut host = Host::connect(&fabric, OWNER, Parameters { kato: Duration::ZERO, ..parameters(HOST) });
     clock::coarsely(|| clock::pass(Duration::from_secs(125)));
     host.good(write(0, &[1; 512]));
+}
+
+/// TCP's probes use real time, so this test takes 15 s.
+#[test]
+fn controller_with_a_long_keep_alive_timeout_ends_once_its_host_is_dead() {
+    /// The classic BPF instruction `ret #0`, which discards every packet.
+    const DISCARD: SockFilter = SockFilter::new(0x06, 0, 0, 0);
+    let fabric = Fabric::with_limits(|limits| limits.nvme.send_timeout = Duration::from_secs(1));
+    let kato = Duration::from_millis(u32::MAX.into());
+    let [dead, mut idle] =
+        [HOST, OTHER_HOST].map(|host| Host::connect(&fabric, OWNER, Parameters { kato, ..parameters(host) }));
+    // Only the admin queue dies, so that the I/O queue can show the end of the controller.
+    SockRef::from(&dead.controller.admin.stream).attach_filter(&[DISCARD]).unwrap();
+    let paused = clock::pause();
+    read_until_closed(&dead.io.stream);
+    drop(paused);
+    idle.good(write(0, &[1; 512]));
 }
 
 #[test]
