@@ -4,7 +4,7 @@
 //! Each chunk passes the gate (ownership and range lock check) of the source LU and then that of the destination.
 //! A copy therefore blocks other commands only on the chunk being written, and waits like any other
 //! command. Because a copy can run for a long time, it is aborted when its initiator is gone ([`CopyJob::check_alive`])
-//! and paused while the initiator is unresponsive ([`CopyJob::is_heard`]). It fails rather than overwrite what its host
+//! and paused while the initiator is unresponsive ([`CopyJob::is_heard`]). It fails rather than overwrite what any host
 //! has written meanwhile.
 
 pub mod abort;
@@ -41,7 +41,7 @@ use crate::lu::Unit;
 use crate::memory::Charge;
 use crate::qos::{Account, Cost};
 use crate::shard::in_flight::JobRegistration;
-use crate::stale::{Check, UsedBy, User};
+use crate::stale::{Check, NewerData, User};
 use crate::work::TaskStamp;
 
 /// Polling interval while an EXTENDED COPY waits for an LU to accept I/O again, for QoS admission, or for input from a
@@ -88,7 +88,7 @@ pub struct CopyTarget {
     pub nexus: NexusHandle,
     /// The state of this LU's barriers when the copy arrived.
     pub arrival: Arrival,
-    /// Set once the host's LUN has been read-only since then.
+    /// Set if the host's LUN has been read-only at any time since then.
     pub is_protected: Rc<Cell<bool>>,
     /// The session's entry in the LU's history of uses.
     pub user: User,
@@ -163,7 +163,7 @@ impl CopyJob<'_> {
         }
     }
 
-    /// Has the destinations of a slow copy watched, so that its host's writes to other blocks do not fail it.
+    /// Has the destinations of a slow copy watched, so that writes to other blocks do not fail it.
     async fn watch_destinations(
         &self,
         copy: &ExtendedCopy,
@@ -173,10 +173,10 @@ impl CopyJob<'_> {
         loop {
             tokio::time::sleep(self.stall_bound / 3).await;
             for step in (0..copy.segments()).filter_map(|at| copy.segment(at, logical).ok().flatten()) {
-                let Some(CopyTarget { unit, user, remote, .. }) = &units[step.destination] else { continue };
+                let Some(CopyTarget { unit, remote, .. }) = &units[step.destination] else { continue };
                 match remote {
                     Some(remote) if remote.is_remote(unit) => remote.watch_destination(unit, step.to),
-                    _ => unit.uses.watch_destination(user, step.to, clock::now()),
+                    _ => unit.uses.watch_destination(step.to, clock::now()),
                 }
             }
         }
@@ -336,12 +336,12 @@ impl CopyJob<'_> {
         }
     }
 
-    /// Fails if the host may have timed the copy out and written to `range`, which the caller has locked.
+    /// Fails if the host may have timed the copy out, and `range` has newer data. The caller has locked that range.
     fn check_not_overtaken(&self, target: &CopyTarget, range: Range) -> Result<(), Failure> {
-        match target.unit.uses.written_since(&target.user, &[range], target.arrival.time + self.stall_bound) {
-            UsedBy::Nobody => Ok(()),
-            UsedBy::OtherOwner => Err(Failure::Moved),
-            _ => Err(Failure::Check(Fault::CopyAborted.into())),
+        match target.unit.uses.check_unwritten(&[range], target.arrival.time + self.stall_bound) {
+            Ok(()) => Ok(()),
+            Err(NewerData::OtherOwner) => Err(Failure::Moved),
+            Err(NewerData::Written) => Err(Failure::Check(Fault::CopyAborted.into())),
         }
     }
 

@@ -26,7 +26,7 @@ use std::time::{Duration, Instant};
 use lusd_scsi::{BlockOp, Range};
 
 pub use self::check::Check;
-pub use self::history::{UseHistory, UsedBy, User, Watch};
+pub use self::history::{NewerData, UseHistory, UsedBy, User, Watch};
 
 /// Stands for the blocks of a command that affects the whole LU, or whose blocks are not known yet.
 pub const ALL_BLOCKS: Range = Range { offset: 0, len: u64::MAX };

@@ -14,6 +14,7 @@ use lus_map::InstanceKey;
 use lusd_block::stale::limits::PEER_RELEASE_TIMEOUT;
 use lusd_iscsi::initiator::{Command, Initiator, InitiatorConfig, InitiatorEvent};
 use lusd_iscsi::{Isid, TmfFunction, TmfResponse};
+use lusd_scsi::TaskManagementFunctions;
 use lusd_tasks::controller::ControllerKey;
 use lusd_tasks::forward::{CopyRequester, IsNeeded, PeerFuture, PeerLogin, PeerSession, Reply, SharedRouter};
 use lusd_tcp::stream::Stream;
@@ -124,6 +125,7 @@ pub fn open_peer_session_on(
         target: login.target,
         max_recv_data_segment_length: RECV_BYTES,
         digests: true,
+        protocol_level: if login.task_management == TaskManagementFunctions::RFC_7143 { 1 } else { 2 },
     };
     IscsiPeerSession::start(stream, router, to, ask, is_needed)
 }

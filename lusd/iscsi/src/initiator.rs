@@ -75,6 +75,8 @@ pub struct InitiatorConfig {
     pub max_recv_data_segment_length: u32,
     /// True to require CRC32C header and data digests.
     pub digests: bool,
+    /// iSCSIProtocolLevel. Level 2 adds the task management functions of RFC 7144.
+    pub protocol_level: u8,
 }
 
 /// An event from the target, yielded by [`Initiator::poll`].

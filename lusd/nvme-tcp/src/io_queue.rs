@@ -13,7 +13,7 @@ use lusd_block::stale::limits::{STALL_BOUND, wait_max};
 use lusd_common::clock;
 use lusd_nvme::{Abort, COMMAND_TIMEOUT, NamespaceLimits, Queue, Status};
 use lusd_sam::{Referenced, TaskInfo, TaskTag, TmfFunction, TmfRequest, Transport};
-use lusd_scsi::{AccessState, InitiatorPort, TaskManagementFunctions};
+use lusd_scsi::{AccessState, InitiatorPort, Range, TaskManagementFunctions};
 use lusd_tasks::controller::{Origin, queue_isid};
 use lusd_tasks::registry::{ConnectionHandle, PortEpoch};
 use lusd_tasks::service::TaskService;
@@ -128,6 +128,7 @@ impl IoQueue {
             self.start_aborts(proto, now)?;
         }
         if now >= self.next_age_scan {
+            self.report_slow_copies(proto, now)?;
             self.expire_commands(proto, now)?;
         }
         Ok(())
@@ -170,6 +171,17 @@ impl IoQueue {
                     self.handle(Event::TaskManagement(function), proto, now)?;
                 }
             }
+        }
+        Ok(())
+    }
+
+    /// Has the destinations of slow copies watched, so that writes to other blocks do not fail them.
+    #[cold]
+    fn report_slow_copies(&mut self, proto: &mut Queue, now: Instant) -> Result<(), Disconnect> {
+        let Some(time) = now.checked_sub(self.shard.service.stall_bound / 3) else { return Ok(()) };
+        for (lun, bytes) in proto.copy_destinations(time) {
+            let destination = Range { offset: bytes.start, len: bytes.end - bytes.start };
+            self.handle(Event::SlowCopy { lun, destination }, proto, now)?;
         }
         Ok(())
     }

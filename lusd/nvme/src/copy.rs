@@ -205,6 +205,12 @@ impl CopyCommand {
         self.failure
     }
 
+    /// Returns the bytes that the copy writes, if they are known and can be valid.
+    pub(crate) fn destination_bytes(&self) -> Option<Range<u64>> {
+        let bytes = |lba: u64| lba.checked_mul(self.limits.block_bytes.into());
+        Some(bytes(self.destination.lba)?..bytes(self.destination.end().ok()?)?).filter(|it| !it.is_empty())
+    }
+
     /// Returns the step that is in flight or due. Without one, the next chunk must begin.
     pub(crate) fn step(&self) -> Option<Step> {
         self.steps.front().copied()

@@ -28,6 +28,7 @@ const MEDIUM_ERROR: u8 = 0x3;
 const ILLEGAL_REQUEST: u8 = 0x5;
 pub(crate) const UNIT_ATTENTION: u8 = 0x6;
 const DATA_PROTECT: u8 = 0x7;
+const COPY_ABORTED: u8 = 0xa;
 const ABORTED_COMMAND: u8 = 0xb;
 const MISCOMPARE: u8 = 0xe;
 
@@ -172,7 +173,7 @@ pub(crate) fn failure(status: u8, sense: &[u8]) -> Status {
         RESERVATION_CONFLICT => Status::RESERVATION_CONFLICT,
         CHECK_CONDITION => match sense_code(sense) {
             Some((ABORTED_COMMAND, 0x47, _)) => Status::TRANSIENT_TRANSPORT_ERROR,
-            Some((NOT_READY | UNIT_ATTENTION | ABORTED_COMMAND, ..)) => Status::PATH_ERROR,
+            Some((NOT_READY | UNIT_ATTENTION | COPY_ABORTED | ABORTED_COMMAND, ..)) => Status::PATH_ERROR,
             Some((MEDIUM_ERROR, 0x11, _)) => Status::UNRECOVERED_READ,
             Some((MEDIUM_ERROR, ..)) => Status::WRITE_FAULT,
             Some((ILLEGAL_REQUEST, 0x20, _)) => Status::INVALID_OPCODE,

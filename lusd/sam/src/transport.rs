@@ -39,6 +39,12 @@ pub trait Transport {
         None
     }
 
+    /// Returns true if the task is a step of a copy. Such a task always has a time from [`Transport::held_since`].
+    #[inline]
+    fn is_copy_step(&self, _tag: TaskTag) -> bool {
+        false
+    }
+
     /// Returns the outstanding tasks in arbitrary order.
     fn tasks(&self) -> impl Iterator<Item = TaskInfo>;
 

@@ -62,7 +62,7 @@ pub use crate::sense::{
     CheckCondition, Fault, KeySpecific, SENSE_BYTES_MAX, Sense, SenseCode, SenseFormat, SenseKey,
 };
 pub use crate::sense_data::SenseData;
-pub use crate::spc::{CopyRecord, CopyStep, ExtendedCopy, Target};
+pub use crate::spc::{CopyRecord, CopyStep, ExtendedCopy, Target, copy_destinations};
 pub use crate::status::Status;
 pub use crate::table::{Flags, Row, commands, is_repeatable, writes_medium};
 

@@ -113,6 +113,11 @@ pub fn changes_reservation(cdb: &[u8]) -> bool {
     matches!(cdb, [PERSISTENT_RESERVE_OUT | RESERVE_6 | RELEASE_6 | RESERVE_10 | RELEASE_10, ..])
 }
 
+/// Returns true for RESERVE (6) and (10).
+pub fn is_reserve(cdb: &[u8]) -> bool {
+    matches!(cdb, [RESERVE_6 | RESERVE_10, ..])
+}
+
 /// Returns true for REPORT LUNS.
 pub fn is_report_luns(cdb: &[u8]) -> bool {
     cdb.first() == Some(&REPORT_LUNS)

@@ -17,7 +17,7 @@ pub(crate) use self::copy::{
     CopyList, CopyResults, extended_copy, failed_segment_details, operating_parameters,
     status as copy_status, third_party_copy,
 };
-pub use self::copy::{CopyRecord, CopyStep, ExtendedCopy, Target};
+pub use self::copy::{CopyRecord, CopyStep, ExtendedCopy, Target, copy_destinations};
 pub(crate) use self::diagnostic::{
     check_page as check_diagnostic_page, receive_diagnostic_results, send_diagnostic,
 };

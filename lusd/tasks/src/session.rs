@@ -6,11 +6,13 @@ pub(crate) mod response_order;
 mod tests;
 
 use std::cell::{Cell, OnceCell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::time::Instant;
 
+use lus_map::LuId;
 use lusd_block::lu::Unit;
 use lusd_sam::{Serial, TaskInfo, Transport};
 use lusd_scsi::{Lun, NexusLu};
@@ -59,6 +61,10 @@ pub struct Session {
     responses: RefCell<ResponseOrder>,
     /// True once the session has had two connections at a time.
     pub(crate) has_had_siblings: Cell<bool>,
+    /// The initiator's address of a connection that has timed out beside others, and when. See [`Session::note_timeout`].
+    timed_out: Cell<Option<(IpAddr, Instant)>>,
+    /// The LUs to which the session has sent a RESERVE (6) or (10).
+    pub(crate) reserved: RefCell<BTreeSet<LuId>>,
     /// Per-LU nexus state, shared by all connections.
     nexuses: RefCell<Nexuses>,
     /// The LUNs and sizes last reported to the initiator.
@@ -279,6 +285,8 @@ impl Session {
             members: RefCell::default(),
             responses: RefCell::default(),
             has_had_siblings: Cell::new(false),
+            timed_out: Cell::new(None),
+            reserved: RefCell::default(),
             nexuses: RefCell::default(),
             seen: RefCell::default(),
             announced: RefCell::default(),
@@ -286,6 +294,20 @@ impl Session {
             copy_forwarder: OnceCell::new(),
             announcer: OnceCell::new(),
         })
+    }
+
+    /// Records that the connection from `address` has timed out. That has delayed the session's other connections.
+    pub fn note_timeout(&self, address: IpAddr, now: Instant) {
+        if self.has_several_connections() {
+            self.timed_out.set(Some((address, now)));
+        }
+    }
+
+    /// Returns that address once, to a connection that had input at `heard`, after the timeout. A host that was switched
+    /// off has no such connection.
+    pub fn take_timeout(&self, heard: Instant) -> Option<IpAddr> {
+        self.timed_out.get().filter(|(_, time)| heard > *time)?;
+        self.timed_out.take().map(|(address, _)| address)
     }
 
     /// Adds a connection to the session.

@@ -148,6 +148,7 @@ impl Tasks {
                 self.task_management(&request, cx);
                 self.restore_dropped_attentions(cx.proto);
             }
+            Event::SlowCopy { lun, destination } => self.watch_destination(lun, destination, cx),
             Event::Logout(others) => {
                 self.management.await_logout(others);
                 self.abort_tasks(|_| true, None, cx);

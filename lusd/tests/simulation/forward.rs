@@ -61,6 +61,8 @@ impl Daemon {
             time: sent_at.into_std(),
         };
         let mut forwarding = pin!(forwarder.forward(ForwardedCommand {
+            is_copy_step: false,
+            is_write_protected: false,
             arrival,
             unit,
             is_repeatable: lusd_scsi::is_repeatable(&command.cdb) || self.sim.is_disabled(Rule::ForwardOnce),

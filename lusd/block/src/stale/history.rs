@@ -12,6 +12,7 @@ use lusd_common::clock;
 use lusd_scsi::Range;
 use parking_lot::Mutex;
 
+pub use self::copies::NewerData;
 use super::Check;
 
 /// Entries of closed sessions that an LU keeps. The uses of older ones count as unknown.

@@ -36,6 +36,9 @@ impl Initiator {
         ] {
             text::push(&mut text, key, value);
         }
+        if self.config.protocol_level > 1 {
+            text::push(&mut text, "iSCSIProtocolLevel", &self.config.protocol_level.to_string());
+        }
         if !self.config.alias.is_empty() {
             text::push(&mut text, "InitiatorAlias", &self.config.alias);
         }

@@ -28,6 +28,7 @@ impl Pipe {
             alias: "which one".to_owned(),
             max_recv_data_segment_length: 10_000,
             digests,
+            protocol_level: 1,
         };
         let target_end = Connection::new(Arc::new(config), Instant::now(), 77);
         let mut pipe = Self {

@@ -1,11 +1,14 @@
 //! Executes Copy as a series of reads and writes, which [`crate::copy`] plans.
 //!
 //! Each step is a task of its own, dated with the arrival of the Copy. It is forwarded, throttled, and checked against
-//! reservations, barriers and the writer role like any other command. A copy has one step in flight, and is in
-//! [`Stage::Gathering`] between two steps.
+//! reservations, barriers and the writer role like any other command. The write of a slow copy also fails if its blocks
+//! have newer data. A copy has one step in flight, and is in [`Stage::Gathering`] between two steps.
 //!
 //! The queue keeps the buffer of a read, with its charge, until the write has a buffer of its own. The write's data counts
 //! as unsolicited, so it gets memory that no read may take.
+
+use std::ops::Range;
+use std::time::Instant;
 
 use bytes::Bytes;
 
@@ -59,6 +62,15 @@ impl Queue {
         for copy in self.commands.iter_mut().filter_map(|(_, entry)| entry.copy.as_mut()) {
             copy.forbid_source(nsid);
         }
+    }
+
+    /// Returns the LUN and the bytes of the destination of each Copy that has been outstanding since `time`.
+    pub fn copy_destinations(&self, time: Instant) -> Vec<(u64, Range<u64>)> {
+        let destination = |(_, entry): (Slot, &Entry)| {
+            let copy = entry.copy.as_ref().filter(|_| entry.received <= time)?;
+            Some((translate::lun(entry.sqe.nsid()), copy.destination_bytes()?))
+        };
+        self.commands.iter().filter_map(destination).collect()
     }
 
     /// Continues a copy whose step has succeeded.

@@ -119,7 +119,12 @@ impl Transport for Queue {
     }
 
     fn held_since(&self, tag: TaskTag) -> Option<Instant> {
-        Some(self.commands[tag.slot()].received).filter(|received| *received < self.now)
+        let entry = &self.commands[tag.slot()];
+        (entry.received < self.now || entry.copy.is_some()).then_some(entry.received)
+    }
+
+    fn is_copy_step(&self, tag: TaskTag) -> bool {
+        self.commands[tag.slot()].copy.is_some()
     }
 
     fn tasks_len(&self) -> usize {

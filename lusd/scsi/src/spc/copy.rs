@@ -15,7 +15,7 @@ mod list;
 mod results;
 
 pub(crate) use self::list::{CopyList, extended_copy};
-pub use self::list::{CopyStep, ExtendedCopy, Target};
+pub use self::list::{CopyStep, ExtendedCopy, Target, copy_destinations};
 pub use self::results::CopyRecord;
 pub(crate) use self::results::{
     CopyResults, failed_segment_details, operating_parameters, status, third_party_copy,

@@ -90,6 +90,8 @@ impl RemoteLu {
             unit: unit.clone(),
             command,
             is_repeatable: !modifies,
+            is_copy_step: true,
+            is_write_protected: false,
             proof: Proof::acknowledged(self.abort.acknowledged()),
             arrival: self.arrival,
             deadline: Some(self.abort.acknowledged() + self.lookup_timeout),

@@ -68,6 +68,10 @@ pub struct ForwardedCommand {
     pub command: Command,
     /// True if the command can safely be executed twice.
     pub is_repeatable: bool,
+    /// True for a read or write of an EXTENDED COPY or an NVMe Copy.
+    pub is_copy_step: bool,
+    /// See [`ForwardHeader::is_write_protected`].
+    pub is_write_protected: bool,
     /// The evidence that the host had not given the command up. An NVMe controller's newest proof replaces it.
     pub proof: Proof,
     /// The state of the LU's barriers when the command arrived.
@@ -312,14 +316,14 @@ impl Forwarder {
         }
     }
 
-    /// Returns the outcome of a late copy's write, unless `owner` is known to check it against its host's newer writes.
+    /// Returns the outcome of a late copy's write, unless `owner` is known to check it against newer writes.
     fn hold_late_copy(
         self: &Rc<Self>,
         owner: &InstanceKey,
         write: &ForwardedCommand,
     ) -> Option<ForwardOutcome> {
         let ForwardedCommand { unit, command, arrival, .. } = write;
-        if !is_copy_isid(self.login.isid) || !is_older(arrival.time, STALL_BOUND, clock::now()) {
+        if !write.is_copy_step || !is_older(arrival.time, STALL_BOUND, clock::now()) {
             return None;
         }
         let failure = ForwardOutcome::NotReady(AccessState::Unavailable);
@@ -332,7 +336,7 @@ impl Forwarder {
         {
             return (!checks).then_some(failure);
         }
-        // The copy repeats its write, and then finds the response to this request.
+        // An EXTENDED COPY repeats its write, and then finds the response to this request.
         tokio::task::spawn_local(self.clone().watch_destination(
             unit.clone(),
             command.lun,
@@ -342,7 +346,7 @@ impl Forwarder {
     }
 
     /// Makes one attempt to have the LU's owner watch the destination of a copy.
-    pub(super) async fn watch_destination(self: Rc<Self>, unit: Arc<Unit>, lun: u64, blocks: Range) {
+    pub(crate) async fn watch_destination(self: Rc<Self>, unit: Arc<Unit>, lun: u64, blocks: Range) {
         let Ok(Some(owner)) = tokio::time::timeout(PROBE_TIMEOUT, self.owner_of(&unit, lun)).await else {
             return;
         };
@@ -357,7 +361,9 @@ impl Forwarder {
             write_data: Bytes::new(),
             note: Some(note(header)),
         });
-        match replied.await {
+        // The session's command window may be full, and these requests must not pile up.
+        let Ok(reply) = tokio::time::timeout(PEER_RELEASE_TIMEOUT, replied).await else { return };
+        match reply {
             Ok(Reply::Response(answer)) if answer.status != NOT_HERE => {
                 let checks = answer.status == Status::Good as u8;
                 if checks
@@ -382,7 +388,7 @@ impl Forwarder {
         loop {
             let found = self.await_owner(forwarded).await?;
             let Some(owner) = found else { return Ok(ForwardOutcome::ExecuteLocally) };
-            if controller.has_ended() {
+            if controller.has_ended() || self.hold_late_copy(&owner, forwarded).is_some() {
                 return Err(ForwardOutcome::NoOwner);
             }
             let proven = controller.proven(clock::now());
@@ -499,6 +505,8 @@ impl Forwarder {
             is_answer: false,
             arrival: None,
             announces_reset: false,
+            is_copy_step: false,
+            is_write_protected: false,
         })
     }
 
@@ -514,6 +522,8 @@ impl Forwarder {
                 command.arrival.barriers,
                 self.owner_time(owner, command.arrival.time)?.unwrap_or_default(),
             )),
+            is_copy_step: command.is_copy_step,
+            is_write_protected: command.is_write_protected,
             ..self.header(owner, &command.unit, proof)?
         })
     }
@@ -664,6 +674,23 @@ impl Forwarder {
             // An owner that rejects a reset may have executed it, and each repetition would abort other hosts' commands.
             if !session.is_closed() && self.serves(&owner, &unit, lun).await {
                 return false;
+            }
+            self.forget(&unit, &owner);
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+        false
+    }
+
+    /// Has the LU's owner execute an I_T NEXUS RESET. Returns false if no owner does so in time.
+    pub(crate) async fn forward_nexus_reset(self: Rc<Self>, unit: Arc<Unit>, lun: u64) -> bool {
+        let end = tokio::time::Instant::now() + PEER_RELEASE_TIMEOUT;
+        while let Ok(Some(owner)) = tokio::time::timeout_at(end, self.owner_of(&unit, lun)).await {
+            // The function names no LU, so a daemon also completes it before and after it serves this one.
+            if self.serves(&owner, &unit, lun).await
+                && self.session(&owner).send_tmf(TmfFunction::ItNexusReset, 0).await
+                && self.serves(&owner, &unit, lun).await
+            {
+                return true;
             }
             self.forget(&unit, &owner);
             tokio::time::sleep(RETRY_DELAY).await;

@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use lus_map::InstanceKey;
 use lusd_sam::{Command, CommandResult, TmfFunction};
-use lusd_scsi::{InitiatorPort, Nexus};
+use lusd_scsi::{InitiatorPort, Nexus, TaskManagementFunctions};
 use tokio::sync::oneshot;
 use uuid::Uuid;
 
@@ -37,6 +37,8 @@ pub struct PeerLogin {
     pub controller: Option<ControllerKey>,
     /// The host's nexus, if the session carries EXTENDED COPY I/O.
     pub copies_for: Option<CopyRequester>,
+    /// The task management functions that the host's own session supports.
+    pub task_management: TaskManagementFunctions,
 }
 
 impl PeerLogin {
@@ -50,6 +52,7 @@ impl PeerLogin {
             floating,
             controller: None,
             copies_for: None,
+            task_management: TaskManagementFunctions::RFC_7143,
         }
     }
 }

@@ -37,7 +37,7 @@ pub(crate) fn is_returned(answer: &CommandResult, code: SenseCode) -> bool {
         && SenseData::new(&answer.sense).is_some_and(|sense| sense.has_code(code))
 }
 
-/// The owner's response to a copy's write if the host has written to the same blocks since the copy became late.
+/// The owner's response to a copy's write if some host has written to the same blocks since the copy became late.
 pub(crate) const COPY_OVERTAKEN: Fault = Fault::CopyAborted;
 /// Like [`COPY_OVERTAKEN`], if the owner cannot tell because it is new.
 pub(crate) const COPY_MOVED: Fault = Fault::CopyTargetNotReachable;
@@ -103,6 +103,10 @@ pub struct ForwardHeader {
     pub arrival: Option<(u64, Duration)>,
     /// True for an INQUIRY from the LU's owner that announces the reset with the number in `arrival`.
     pub announces_reset: bool,
+    /// True for a step of a copy. Daemons before 0.10 send false, and ignore the flag.
+    pub is_copy_step: bool,
+    /// True if the forwarder forbids the command's writes, whatever the owner's map says. Also new in 0.10.
+    pub is_write_protected: bool,
 }
 
 // The flags in the first byte. Daemons from 0.6 to 0.8 use its other bits for the seconds that a command has waited.
@@ -112,6 +116,8 @@ const ANSWER: u8 = 4;
 // The flags in the byte that follows the header of 0.6.
 const HAS_ARRIVAL: u8 = 1;
 const ANNOUNCES_RESET: u8 = 2;
+const COPY_STEP: u8 = 4;
+const WRITE_PROTECTED: u8 = 8;
 
 fn micros(time: Duration) -> u64 {
     u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
@@ -130,7 +136,10 @@ impl ForwardHeader {
         out.put_u128(self.unit.0.as_u128());
         out.put_u64(micros(self.clock));
         out.put_u8(
-            u8::from(self.arrival.is_some()) * HAS_ARRIVAL + u8::from(self.announces_reset) * ANNOUNCES_RESET,
+            u8::from(self.arrival.is_some()) * HAS_ARRIVAL
+                + u8::from(self.announces_reset) * ANNOUNCES_RESET
+                + u8::from(self.is_copy_step) * COPY_STEP
+                + u8::from(self.is_write_protected) * WRITE_PROTECTED,
         );
         out.put_u64(barriers);
         out.put_u64(micros(received));
@@ -145,6 +154,8 @@ impl ForwardHeader {
             unit: LuId(Uuid::from_u128(unit)),
             clock: Duration::from_micros(clock),
             announces_reset: more & ANNOUNCES_RESET != 0,
+            is_copy_step: more & COPY_STEP != 0,
+            is_write_protected: more & WRITE_PROTECTED != 0,
             is_confirmed: flags & CONFIRMED != 0,
             may_start_late: flags & MAY_START_LATE != 0,
             is_answer: flags & ANSWER != 0,
@@ -196,6 +207,8 @@ mod tests {
             is_answer: true,
             arrival: Some((5, Duration::from_micros(99))),
             announces_reset: true,
+            is_copy_step: true,
+            is_write_protected: true,
         };
         let mut old = [0; NOTE_LEN];
         (old[0], old[16], old[23], old[24]) = (5, 7, 0x12, 0x34);
@@ -205,7 +218,13 @@ mod tests {
         );
         assert_eq!(
             ForwardHeader::from_note(&old),
-            ForwardHeader { arrival: None, announces_reset: false, ..header }
+            ForwardHeader {
+                arrival: None,
+                announces_reset: false,
+                is_copy_step: false,
+                is_write_protected: false,
+                ..header
+            }
         );
         let now = Instant::now();
         let age = |own| now - ForwardHeader::local_time(header.clock, Duration::from_micros(own), now);

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use bytes::BytesMut;
 use lusd_sam::{DataOutFailure, ScsiCommand, TaskTag, TmfRequest};
+use lusd_scsi::Range;
 
 use crate::registry::ConnectionHandle;
 
@@ -32,6 +33,14 @@ pub enum Event {
     },
     /// A task management function has arrived.
     TaskManagement(TmfRequest),
+    /// A copy that the transport executes in steps is slow. Without this event, repeated every few seconds, any write to
+    /// the LU fails the copy once it is older than the stall bound.
+    SlowCopy {
+        /// The destination's LUN, in wire format.
+        lun: u64,
+        /// The bytes that the copy writes.
+        destination: Range,
+    },
     /// The initiator is logging out this connection and the listed other connections of the session. The listed
     /// connections were already asked to close.
     Logout(Vec<Arc<ConnectionHandle>>),

@@ -193,7 +193,10 @@ pub(super) fn start_copy(
             unit: slot.unit.clone(),
             nexus: slot.nexus.handle(),
             arrival,
-            is_protected: if luns.is_granted_after(*lun, received) {
+            is_protected: if task.is_write_protected
+                || luns.is_protected(*lun)
+                || luns.is_granted_after(*lun, received)
+            {
                 Rc::new(Cell::new(true))
             } else {
                 slot.protection()

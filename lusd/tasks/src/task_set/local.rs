@@ -13,9 +13,9 @@ use lusd_sam::Transport;
 use lusd_scsi::{BlockOp, NextStep, Parameters, Plan, ReserveRequest, SenseKey, Step};
 
 use super::context::TaskContext;
+use super::stale::judge_copy_write;
 use super::state::Tasks;
 use super::task::{End, Halt, Operation, State, Task, Wait};
-use crate::forward::wire::is_copy_isid;
 use crate::refusal::Refusal;
 
 /// Returns the state of a reservation command or an EXTENDED COPY that has just started.
@@ -115,6 +115,9 @@ impl Tasks {
         request: Option<ReserveRequest>,
         cx: &mut TaskContext<'_, impl Transport>,
     ) -> Result<State, Halt> {
+        if matches!(request, Some(ReserveRequest::Reserve)) {
+            self.note_reserve(task);
+        }
         let slot = self.luns.get_mapped(task.lun, &task.unit).ok_or_else(|| self.end_without_slot(task))?;
         let changes = !request.as_ref().is_some_and(is_query);
         if changes {
@@ -156,13 +159,13 @@ impl Tasks {
             self.check_link(&task.stamp, cx)?;
         }
         self.check_late_changes(task, cx)?;
-        let is_copy_write = writes && !self.nexus.faces_host() && is_copy_isid(self.nexus.initiator().isid);
+        let is_copy_write = writes && task.is_copy_step;
         let written = if is_copy_write { task.stamp.arrival.time } else { cx.now };
         let late_copy = (is_copy_write && cx.is_overdue(written)).then(|| task.blocks());
         let (tag, is_late) = (task.tag, late_copy.is_some() || writes && self.needs_ruling(&task.stamp, cx));
         let judge = || {
             if let Some(blocks) = &late_copy {
-                self.judge_copy_write(slot, blocks, written + cx.stall_bound())?;
+                judge_copy_write(slot, blocks, written + cx.stall_bound())?;
             }
             if writes && self.lacks_role(slot, cx) {
                 return Err(Wait::Role.into());

@@ -172,11 +172,12 @@ impl ItNexus {
 
     /// Returns a login that identifies this nexus to other daemons, with a new session ID.
     pub(super) fn peer_login(&self) -> PeerLogin {
-        PeerLogin::new(
+        let login = PeerLogin::new(
             self.initiator.name.clone(),
             self.initiator.isid,
             self.port.target_name.clone(),
             self.floating,
-        )
+        );
+        PeerLogin { task_management: self.port.task_management, ..login }
     }
 }

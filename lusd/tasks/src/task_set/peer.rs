@@ -7,7 +7,7 @@ use lusd_block::barrier::{Arrival, BarrierReport, may_start};
 use lusd_block::stale::{Check, Proof};
 use lusd_block::waiters::Urgency;
 use lusd_sam::{ScsiCommand, TaskAttribute, Transport};
-use lusd_scsi::{AccessState, opcode};
+use lusd_scsi::{AccessState, Plan, ReserveRequest, Step, opcode};
 
 use super::context::TaskContext;
 use super::state::Tasks;
@@ -56,16 +56,28 @@ impl Tasks {
         {
             return Ok(Some(self.start_role_request(task, candidate, request, cx)));
         }
-        if let Some(blocks) = watched_blocks(&task.cdb).filter(|_| is_copy_isid(self.nexus.initiator().isid))
+        let carries_copies = is_copy_isid(self.nexus.initiator().isid);
+        task.is_copy_step = carries_copies || header.is_copy_step;
+        // A SCSI host could have sent the same CDB itself.
+        if let Some(blocks) = watched_blocks(&task.cdb)
+            && (carries_copies || self.nexus.origin().key().is_some())
         {
-            task.unit.uses.watch_destination(self.slot(task)?.user(&self.nexus), blocks, cx.now);
+            task.unit.uses.watch_destination(blocks, cx.now);
             return Err(End::Data(Bytes::new()).into());
         }
         self.check_order_from(cx.late_from(task.stamp.proof));
         self.plan_arrival(task, cx)?;
+        task.is_write_protected = header.is_write_protected;
+        // This daemon has seen the return of write access first. A copy fails at its first write instead.
+        if task.is_write_protected
+            && !task.is_copy()
+            && !matches!(task.plan, Some(Plan { step: Step::Reserve(ReserveRequest::Refused), .. }))
+        {
+            return Err(Refusal::Remapped.into());
+        }
         // The task's own stamp covers the barriers from here on. A step of a copy is also ended by one on its source.
         if let Some((barriers, _)) = header.arrival.filter(|_| Check::ForwardedArrival.is_on())
-            && (task.may_change() || is_copy_isid(self.nexus.initiator().isid))
+            && (task.may_change() || carries_copies)
         {
             let arrival = Arrival { barriers, ..task.stamp.arrival };
             may_start(&task.unit, self.slot(task)?.nexus.as_handle(), arrival, None)

@@ -122,6 +122,7 @@ impl Tasks {
         if let Some(received) = cx.proto.held_since(task.tag) {
             (sent, task.stamp.arrival.time, task.stamp.arrival.barriers) =
                 (received, received, task.unit.barriers.last_before(received));
+            task.is_copy_step = cx.proto.is_copy_step(task.tag);
             self.check_barriers(task)?;
             task.renew_if_read_only();
         }

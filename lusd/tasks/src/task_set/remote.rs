@@ -122,6 +122,9 @@ impl Tasks {
             self.order.check(task, &self.table)?;
         }
         self.confirm(task, cx)?;
+        if opcode::is_reserve(&task.cdb) {
+            self.note_reserve(task);
+        }
         let (may_change, cancel) = (task.may_change(), Rc::default());
         let command = Command {
             lun: task.wire_lun(),
@@ -139,6 +142,8 @@ impl Tasks {
             unit: task.unit.clone(),
             command,
             is_repeatable: !may_change,
+            is_copy_step: task.is_copy_step,
+            is_write_protected: self.is_write_protected(task),
             proof: task.stamp.proof,
             arrival: task.stamp.arrival,
             // If the owner has left, other disks may need the task's place in the window.
@@ -164,6 +169,28 @@ impl Tasks {
             cx.inbox.spawn_outcome(task.tag, forwarder.forward(request));
         }
         Ok(Some(State::Forwarded))
+    }
+
+    /// Returns true if this daemon knows that a write or a copy is forbidden. The command still goes to the owner, whose
+    /// unit attentions and reservation conflicts take precedence, but which may see the return of write access first.
+    fn is_write_protected(&self, task: &Task) -> bool {
+        if task.is_copy() {
+            return self.has_protected_destination(task);
+        }
+        // A disk that is only out of service lets its hosts wait.
+        self.luns.is_protected(task.lun)
+            && lusd_scsi::writes_medium(&task.cdb)
+            && self.slot(task).is_ok_and(|slot| slot.nexus.is_read_only() || slot.unit.scsi.is_read_only())
+    }
+
+    /// Returns true unless the host could write to each destination of an EXTENDED COPY ever since its arrival.
+    #[cold]
+    fn has_protected_destination(&self, task: &Task) -> bool {
+        let destinations = lusd_scsi::copy_destinations(&task.data);
+        self.luns.iter().any(|(lun, slot)| {
+            (self.luns.is_protected(*lun) || self.luns.is_granted_after(*lun, task.stamp.arrival.time))
+                && destinations.iter().any(|target| target.matches(&slot.unit.scsi, self.nexus.port()))
+        })
     }
 
     /// Applies the forwarder's part of the rule against stale writes.
@@ -326,7 +353,7 @@ impl Tasks {
             .filter(|sense| sense.has_key(SenseKey::UnitAttention));
         let is_first = (is_good || attention.is_some()) && slot.nexus.take_power_on(&task.unit.scsi);
         let is = |kind: UnitAttention| attention.is_some_and(|sense| sense.has_code(kind.code()));
-        if is(UnitAttention::InquiryDataHasChanged) {
+        if is(UnitAttention::InquiryDataHasChanged) || is(UnitAttention::NexusLoss) {
             return true;
         }
         if !is(UnitAttention::PowerOn) && !is(UnitAttention::AsymmetricAccessStateChanged) {

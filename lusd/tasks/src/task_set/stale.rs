@@ -8,11 +8,11 @@ use std::sync::Weak;
 use std::time::Instant;
 
 use lusd_block::stale::limits::{job_ping_age, usable_age};
-use lusd_block::stale::{Change, Check, LU_STATE, Proof, Ruling, UsedBy, blocks_of, is_older};
+use lusd_block::stale::{Change, Check, LU_STATE, NewerData, Proof, Ruling, UsedBy, blocks_of, is_older};
 use lusd_block::work::TaskStamp;
 use lusd_common::clock;
 use lusd_sam::{TaskTag, Transport};
-use lusd_scsi::{Plan, Range, Step};
+use lusd_scsi::{Lun, Plan, Range, Step};
 
 use super::context::TaskContext;
 use super::luns::Slot;
@@ -21,6 +21,15 @@ use super::task::{End, Halt, State, Task, Wait};
 use super::waiting::SCAN_INTERVAL;
 use crate::forward::wire::{COPY_MOVED, COPY_OVERTAKEN, is_copy_isid};
 use crate::refusal::Refusal;
+
+/// Fails the write of a copy if some host may have written to `blocks` after `time`.
+#[cold]
+pub(super) fn judge_copy_write(slot: &Slot, blocks: &[Range], time: Instant) -> Result<(), End> {
+    slot.unit.uses.check_unwritten(blocks, time).map_err(|reason| match reason {
+        NewerData::OtherOwner => COPY_MOVED.into(),
+        NewerData::Written => COPY_OVERTAKEN.into(),
+    })
+}
 
 impl Tasks {
     /// Gives a change of this daemon's NVMe controller the controller's newest proof.
@@ -65,13 +74,15 @@ impl Tasks {
         }
     }
 
-    /// Fails the write of another daemon's copy if its host may have written to `blocks` after `time`.
+    /// Has the LU's owner watch the destination of a slow copy that the transport executes in steps.
     #[cold]
-    pub(super) fn judge_copy_write(&self, slot: &Slot, blocks: &[Range], time: Instant) -> Result<(), End> {
-        match slot.unit.uses.written_since(slot.user(&self.nexus), blocks, time) {
-            UsedBy::Nobody => Ok(()),
-            UsedBy::OtherOwner => Err(COPY_MOVED.into()),
-            _ => Err(COPY_OVERTAKEN.into()),
+    pub(super) fn watch_destination(&self, lun: u64, blocks: Range, cx: &TaskContext<'_, impl Transport>) {
+        let Some(slot) = Lun::from_wire(lun.to_be_bytes()).and_then(|lun| self.luns.get(lun)) else { return };
+        match self.forwarder(&slot.unit, cx) {
+            Some(forwarder) => {
+                tokio::task::spawn_local(forwarder.watch_destination(slot.unit.clone(), lun, blocks));
+            }
+            None => slot.unit.uses.watch_destination(blocks, cx.now),
         }
     }
 

@@ -48,6 +48,10 @@ pub(super) struct Task {
     pub(super) had_backlog: bool,
     /// True if the task must claim its place in the command window before it goes on.
     pub(super) lacks_slot: bool,
+    /// True for a read or write of an NVMe Copy, or of another daemon's EXTENDED COPY. It has the copy's time of arrival.
+    pub(super) is_copy_step: bool,
+    /// True if the command's forwarder forbids its writes.
+    pub(super) is_write_protected: bool,
     /// The last attempt to forward the command.
     pub(super) attempt: Option<Box<Attempt>>,
     pub(super) full_pool: FullPoolState,
@@ -244,6 +248,8 @@ impl Task {
             missing: 0,
             had_backlog: false,
             lacks_slot: false,
+            is_copy_step: false,
+            is_write_protected: false,
             attempt: None,
             full_pool: FullPoolState::default(),
         }

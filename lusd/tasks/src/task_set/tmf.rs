@@ -26,6 +26,7 @@ use super::context::TaskContext;
 use super::luns::Slot;
 use super::management::{DATA_OUT_TIMEOUT, Lookup, Waits};
 use super::state::Tasks;
+use super::task::Task;
 use crate::forward::announce::announce_reset;
 use crate::session::{Abort, AbortOne, Query, SiblingMessage};
 
@@ -62,10 +63,7 @@ impl Tasks {
                 self.abort_task_set(request, None, waits, cx)
             }
             (TmfFunction::ItNexusReset, _) => {
-                for slot in self.luns.slots() {
-                    slot.nexus.reset();
-                    slot.unit.pr_requests.reset.notify_one();
-                }
+                self.luns.iter().for_each(|(lun, slot)| self.reset_nexus(*lun, slot, &waits, cx));
                 self.abort_task_set(request, None, waits, cx)
             }
             (TmfFunction::TaskReassign, _) => Some(TmfResponse::TaskAllegianceReassignmentNotSupported),
@@ -113,6 +111,26 @@ impl Tasks {
     /// Returns true if the host may request a TARGET COLD RESET: it has LUNs, and none of them is mapped read-only.
     fn may_reset_cold(&self) -> bool {
         self.luns.slots().next().is_some() && self.luns.slots().all(|slot| !slot.nexus.is_read_only())
+    }
+
+    /// Records that the session may hold a RESERVE on the task's LU from now on, at this or any later owner.
+    #[cold]
+    pub(super) fn note_reserve(&self, task: &Task) {
+        if let Some(membership) = self.nexus.membership() {
+            membership.session.reserved.borrow_mut().insert(task.unit.id);
+        }
+    }
+
+    /// Resets the session's nexus with an LU. Only a RESERVE needs the LU's owner, so other LUs cannot delay the function.
+    fn reset_nexus(&self, lun: Lun, slot: &Slot, waits: &Waits, cx: &TaskContext<'_, impl Transport>) {
+        slot.nexus.reset();
+        slot.unit.pr_requests.reset.notify_one();
+        if self.nexus.membership().is_some_and(|it| it.session.reserved.borrow().contains(&slot.unit.id))
+            && let Some(forwarder) = self.forwarder(&slot.unit, cx)
+        {
+            let reset = forwarder.forward_nexus_reset(slot.unit.clone(), u64::from_be_bytes(lun.to_wire()));
+            waits.spawn(reset, cx.inbox.notify.clone());
+        }
     }
 
     /// Resets the LU of a LUN at its owner. The reset is complete once every shard has locked the ranges of its operations

@@ -1,14 +1,17 @@
 //! Barriers against commands that wait, at the owner and at a forwarder. The simulations cover their combinations.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 
+use lusd_block::lu::Unit;
 use lusd_block::stale::limits::PEER_RELEASE_TIMEOUT;
+use lusd_scsi::AccessState;
 use lusd_tasks::refusal::Refusal;
 
 use super::{Cluster, drain_sense_codes, fail_over_after, write};
 use crate::clock;
 use crate::copy::copy;
-use crate::gateway::{OTHER_HOST, limits, until};
+use crate::gateway::{HOST, OTHER_HOST, limits, until};
 use crate::initiator::{Command, Initiator, op, pattern, tmf};
 use crate::management::{REJECTED, TASK_ABORTED};
 use crate::reservations::{
@@ -244,5 +247,87 @@ fn manual_lists_each_reason_for_a_refusal() {
     for (name, _, description) in Refusal::ALL.iter().map(|reason| reason.row()) {
         let row = page.lines().find(|line| line.starts_with(&format!("| `{name}` |")));
         assert!(row.is_some_and(|row| row.contains(description)), "{name}: {description}");
+    }
+}
+
+/// Changes the write protection of a disk at some daemons.
+fn protect(cluster: &Cluster, units: &[Arc<Unit>], daemons: &[usize], is_read_only: bool) {
+    clock::pass(clock::STEP);
+    for &at in daemons {
+        let gateway = &cluster.gateways[at];
+        units[at].restrict(is_read_only, false);
+        gateway.service.block.note_change();
+        gateway.runtime.block_on(gateway.service.tasks.until_view_enforced());
+    }
+    clock::pass(clock::STEP);
+}
+
+#[test]
+fn change_that_reaches_a_forwarder_without_access_fails_although_the_owner_sees_it_back_first() {
+    // The change writes to disk 1. `Some` is the disk that a copy is sent to.
+    for sent_to in [None, Some(0), Some(1)] {
+        for daemons in [&[0, 2][..], &[0, 1, 2]] {
+            let mut cluster = Cluster::start(&limits());
+            let second = cluster.add_disk(0);
+            let mut host = cluster.gateways[1].session();
+            host.run(&write(0, 1)).good();
+            protect(&cluster, &second, &[0, 1, 2], true);
+            let copied = |lun| copy(&[&cluster.units[1], &second[1]], &[(8, 0, 8)]).on(lun);
+            let command = sent_to.map_or_else(|| write(8, 1).on(1), copied).immediate(0);
+            let r2t = submit_until_r2t(&mut host, &command);
+            protect(&cluster, &second, daemons, false);
+            cluster.gateways[1].service.tasks.sessions.wake_all();
+            host.clear_attentions(0);
+            host.clear_attentions(1);
+            host.answer_r2t(&r2t);
+            assert_ne!(host.answer(r2t.tag()).status, 0, "{sent_to:?} {daemons:?}");
+            assert!(host.run(&Command::read(8, 8).on(1)).good().data == [0; 4096]);
+            protect(&cluster, &second, &[1], false);
+            host.answers_r2t = true;
+            host.clear_attentions(1);
+            host.run(&command).good();
+        }
+    }
+}
+
+#[test]
+fn copy_that_starts_while_its_remote_destination_is_read_only_does_not_write_when_access_is_back() {
+    let mut cluster = Cluster::start(&limits());
+    let second = cluster.add_disk(1);
+    let mut host = cluster.gateways[0].session();
+    host.run(&write(0, 1)).good();
+    protect(&cluster, &second, &[0, 1, 2], true);
+    let held = cluster.gateways[0].runtime.block_on(cluster.units[0].gate.quiesce());
+    let tag = host.submit(&copy(&[&cluster.units[0], &second[0]], &[(8, 0, 8)]));
+    host.ping();
+    protect(&cluster, &second, &[0, 1, 2], false);
+    drop(held);
+    assert_ne!(host.answer(tag).status, 0);
+    host.clear_attentions(1);
+    assert!(host.run(&Command::read(8, 8).on(1)).good().data == [0; 4096]);
+}
+
+#[test]
+fn i_t_nexus_reset_releases_a_reserve_at_its_owner_and_is_reported_once() {
+    for path in PATHS {
+        let mut cluster = Cluster::start(&limits());
+        let unserved = cluster.add_disk(2);
+        let mut host = cluster.gateways[path].session_of(HOST, "iSCSIProtocolLevel=2\0");
+        let mut rival = cluster.gateways[2].session_of(OTHER_HOST, "");
+        // A disk without an owner must not fail the function.
+        drop(cluster.gateways[2].runtime.block_on(unserved[2].stop(AccessState::Standby)));
+        for next_owner in [None, Some(2)] {
+            host.run(&Command::new(&[0x16])).good();
+            if let Some(next) = next_owner {
+                cluster.units[next].scsi.restore_handover_state(cluster.units[0].scsi.take_handover_state());
+                cluster.hand_over(0, next);
+                while !conflicts(&rival.run(&Command::test_unit_ready())) {}
+            }
+            assert!(conflicts(&rival.run(&write(0, 1))));
+            assert_eq!(host.tmf(tmf::I_T_NEXUS_RESET, 0), 0);
+            rival.run(&write(0, 1)).good();
+            let codes = drain_sense_codes(&mut host);
+            assert_eq!(codes.iter().filter(|code| code.1 == 0x29).collect::<Vec<_>>(), [&(6, 0x29, 7)]);
+        }
     }
 }

@@ -545,7 +545,7 @@ fn copies_in_opposite_directions_do_not_deadlock() {
 
 /// The host sends no abort and goes on answering pings, as libiscsi does after a timeout.
 #[test]
-fn stalled_copy_fails_only_if_its_host_has_written_to_its_destination() {
+fn stalled_copy_fails_if_its_host_has_written_to_its_destination() {
     // The copy runs on daemon `sent_to`, and its destination is on daemon 0.
     for (at, sent_to) in [(0, 0), (2, 1)] {
         for (block, is_copied) in [(100, false), (100, true), (108, false)] {
@@ -560,6 +560,30 @@ fn stalled_copy_fails_only_if_its_host_has_written_to_its_destination() {
             } else {
                 host.run(&write(block, 7)).good();
             }
+            stay(&mut host, 1);
+            cluster.end_hang(0);
+            let answer = host.answer(tag);
+            let found = host.run(&Command::read(block, 8)).good().data;
+            assert!(found == pattern(7, 4096), "overwritten: at {at}, sent to {sent_to}");
+            if block == 100 {
+                assert_eq!(answer.code(), (0x0a, 0, 0));
+            } else {
+                answer.good();
+            }
+        }
+    }
+}
+
+#[test]
+fn stalled_copy_fails_if_another_host_has_written_to_its_destination() {
+    for (at, sent_to) in [(0, 0), (2, 1)] {
+        for block in [100, 108] {
+            let Fixture { cluster, second, .. } = &Fixture::new(&real_limits());
+            let (mut host, units) = (cluster.gateways[at].session(), [&*second[1], &*cluster.units[1]]);
+            cluster.hang.begin(0..8 * 512);
+            let tag = host.submit(&copy(&units, &[(8, 0, 0), (8, 0, 100)]).on(sent_to));
+            stay(&mut host, 4);
+            cluster.gateways[1].session_of(OTHER_HOST, "").run(&write(block, 7)).good();
             stay(&mut host, 1);
             cluster.end_hang(0);
             let answer = host.answer(tag);

@@ -295,6 +295,56 @@ fn copy_of_an_abandoned_controller_does_not_write() {
     }
 }
 
+/// Runs `meanwhile` when a copy to the first blocks of namespace 1 has waited for its source for 4 s. Returns its status.
+fn stall(daemon: usize, meanwhile: impl FnOnce(&Fabric, &mut Host)) -> (Fabric, u16) {
+    let fabric = fabric();
+    let mut host = fabric.host(daemon);
+    store(&mut host, SOURCE, 0, &[1; 4096]);
+    let (gateway, source) = (&fabric.cluster.gateways[SOURCE_OWNER], &fabric.namespaces[2].1[SOURCE_OWNER]);
+    let pause = gateway.runtime.block_on(source.gate.quiesce());
+    let id = host.submit(Request::copy(1, 0, &[(SOURCE, 0, 8)]));
+    host.stay(4);
+    meanwhile(&fabric, &mut host);
+    host.stay(1);
+    drop(pause);
+    gateway.service.tasks.sessions.wake_all();
+    let status = host.wait(id).status;
+    (fabric, status)
+}
+
+/// The host sends no Abort, and keeps its controller.
+#[test]
+fn stalled_copy_fails_only_if_its_destination_has_newer_data() {
+    for daemon in [OWNER, FORWARDER] {
+        for (lba, is_own) in [(7, true), (7, false), (8, true), (8, false)] {
+            let (fabric, status) = stall(daemon, |fabric, host| {
+                let mut other = fabric.other_host(OWNER);
+                if is_own { host } else { &mut other }.good(write(lba, &[2; 512]));
+            });
+            let mut reader = fabric.other_host(OWNER);
+            reader.assert_reads(lba, &[2; 512]);
+            if lba == 7 {
+                assert_eq!(status >> 8, 3, "at daemon {daemon}");
+            } else {
+                assert_eq!(status, 0, "at daemon {daemon}");
+                reader.assert_reads(0, &[1; 4096]);
+            }
+        }
+    }
+}
+
+#[test]
+fn stalled_copy_overwrites_nothing_that_the_previous_owner_has_written() {
+    for daemon in [OWNER, FORWARDER, SOURCE_OWNER] {
+        let (fabric, status) = stall(daemon, |fabric, host| {
+            host.good(write(0, &[2; 512]));
+            fabric.cluster.hand_over(OWNER, FORWARDER);
+        });
+        fabric.other_host(FORWARDER).assert_reads(0, &[2; 512]);
+        assert_eq!(status >> 8, 3, "at daemon {daemon}");
+    }
+}
+
 #[test]
 fn copy_continues_when_its_destination_moves() {
     let mut fabric = fabric();

@@ -74,36 +74,49 @@ pub struct CopyStep {
 impl CopyList {
     /// Parses and validates the whole parameter list before anything is copied.
     pub(crate) fn finish(self, unit: Unit<'_>, data: &[u8]) -> Result<NextStep, CheckCondition> {
-        const LENGTH_ERROR: Fault = Fault::ParameterListLength;
-        let Some((header, rest)) = data.split_first_chunk::<HEADER_BYTES>() else {
-            return Err(LENGTH_ERROR.into());
-        };
-        let targets_len = usize::from(be16(header, 2));
-        let [segments_len, inline_len] = [8, 12].map(|at| be32(header, at) as usize);
-        if targets_len.saturating_add(segments_len) > DESCRIPTORS_BYTES_MAX as usize {
-            return Err(LENGTH_ERROR.into());
-        }
-        if targets_len > usize::from(TARGETS_MAX) * TARGET_BYTES {
-            return Err(Fault::TooManyTargetDescriptors.into());
-        }
-        if rest.len() < targets_len + segments_len || !targets_len.is_multiple_of(TARGET_BYTES) {
-            return Err(LENGTH_ERROR.into());
-        }
-        if inline_len > 0 {
-            return Err(Fault::InlineDataLengthExceeded.into());
-        }
-        let list = identifier(header)?;
-        let (targets, segments) = rest[..targets_len + segments_len].split_at(targets_len);
-        let (targets, _) = targets.as_chunks::<TARGET_BYTES>();
-        let targets: Vec<_> = targets
-            .iter()
-            .enumerate()
-            .map(|(i, descriptor)| target(descriptor, HEADER_BYTES + i * TARGET_BYTES))
-            .collect::<Result<_, _>>()?;
-        let segments = self::segments(segments)?;
+        let (list, targets, segments) = parse(data)?;
         let record = unit.nexus.copies().begin(list)?;
         Ok(NextStep::Copy(Box::new(ExtendedCopy { targets, segments, record })))
     }
+}
+
+/// Returns the destinations that the parameter list of an EXTENDED COPY names, or none if the list is invalid.
+pub fn copy_destinations(data: &[u8]) -> Vec<Target> {
+    let (_, targets, segments) = parse(data).unwrap_or_default();
+    segments.iter().filter_map(|segment| targets.get(usize::from(segment.destination)).cloned()).collect()
+}
+
+/// The [`identifier`] and the descriptors of a parameter list.
+type ParsedList = (Option<u8>, Vec<Target>, Vec<Segment>);
+
+fn parse(data: &[u8]) -> Result<ParsedList, CheckCondition> {
+    const LENGTH_ERROR: Fault = Fault::ParameterListLength;
+    let Some((header, rest)) = data.split_first_chunk::<HEADER_BYTES>() else {
+        return Err(LENGTH_ERROR.into());
+    };
+    let targets_len = usize::from(be16(header, 2));
+    let [segments_len, inline_len] = [8, 12].map(|at| be32(header, at) as usize);
+    if targets_len.saturating_add(segments_len) > DESCRIPTORS_BYTES_MAX as usize {
+        return Err(LENGTH_ERROR.into());
+    }
+    if targets_len > usize::from(TARGETS_MAX) * TARGET_BYTES {
+        return Err(Fault::TooManyTargetDescriptors.into());
+    }
+    if rest.len() < targets_len + segments_len || !targets_len.is_multiple_of(TARGET_BYTES) {
+        return Err(LENGTH_ERROR.into());
+    }
+    if inline_len > 0 {
+        return Err(Fault::InlineDataLengthExceeded.into());
+    }
+    let list = identifier(header)?;
+    let (targets, segments) = rest[..targets_len + segments_len].split_at(targets_len);
+    let (targets, _) = targets.as_chunks::<TARGET_BYTES>();
+    let targets: Vec<_> = targets
+        .iter()
+        .enumerate()
+        .map(|(i, descriptor)| target(descriptor, HEADER_BYTES + i * TARGET_BYTES))
+        .collect::<Result<_, _>>()?;
+    Ok((list, targets, self::segments(segments)?))
 }
 
 /// Returns the copy's LIST IDENTIFIER, with which RECEIVE COPY RESULTS can query it, or `None` if the host disabled
