@@ -258,6 +258,9 @@ codes! {
     HostPaths "LUS_HOST_PATHS" Warn, "1 host has one path only", "{} hosts have one path only",
         "a host has sessions with only one of several daemons, and none through a floating portal that can move", "log the host in to the other daemons' \
          portals and use multipath, or log it in to a floating portal; on an NVMe host, start lus-nvme-connect or run nvme connect-all";
+    HostConnection "LUS_HOST_CONNECTION" Warn, "1 connection of a host has failed", "{} connections of hosts have failed",
+        "in the last ten minutes, one of an iSCSI session's several connections has timed out, which delayed the \
+         session's other commands", "repair the network path from that address, or use multipath with one connection for each session";
     HostDetour "LUS_HOST_DETOUR" Warn, "1 host uses non-optimized paths", "{} hosts use non-optimized paths",
         "a host sends I/O over non-optimized paths, although it is logged in to the daemon that owns the disk", "configure the host's multipath to use \
          ALUA priorities, or use native NVMe multipath; see doc/hosts";

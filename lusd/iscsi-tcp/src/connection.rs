@@ -402,7 +402,10 @@ impl Connection {
             self.count_incidents();
         }
         let waiting = self.proto.output_len();
-        let timeout = self.service.limits.send_timeout;
+        let mut timeout = self.service.limits.send_timeout;
+        if self.output_since.is_some() {
+            timeout = self.proto.limit_if_shared(timeout);
+        }
         let written = round::write(self, timeout);
         if let Some(tasks) = self.tasks.as_mut().filter(|tasks| tasks.has_unsent()) {
             let left = self.proto.output_len();

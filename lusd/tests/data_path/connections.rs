@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::SeqCst;
+use std::time::Duration;
 
 use lusd_block::lu::Unit;
 use lusd_scsi::UnitAttention;
@@ -11,6 +12,7 @@ use crate::clock;
 use crate::gateway::{Gateway, HOST, OTHER_HOST, TARGET, limits_with, until};
 use crate::initiator::{Command, Disconnect, Initiator, Pdu, pattern, tmf};
 use crate::reservations::{PREEMPT_AND_ABORT, REGISTER, REGISTRANTS_ONLY, pr_out};
+use crate::waiting::stay;
 
 const TOO_MANY: (u8, u8) = (2, 6);
 const CANNOT_INCLUDE: (u8, u8) = (2, 8);
@@ -461,4 +463,47 @@ fn tmf_waits_for_commands_with_a_lower_cmd_sn() {
     b.assert_quiet();
     assert_eq!(a.tmf_answer(function), COMPLETE);
     assert!(run(&mut [&mut a, &mut b], 0, &Command::read(0, 8)).good().data == [0; 4096]);
+}
+
+fn health_codes(gateway: &Gateway) -> Vec<String> {
+    gateway.service.block.health_checks.report().troubles.iter().map(|it| it.code.clone()).collect()
+}
+
+fn start_with_pings() -> Gateway {
+    let limits =
+        limits_with(|iscsi| (iscsi.max_connections, iscsi.nop_interval) = (3, Duration::from_secs(1)));
+    Gateway::with_ram(limits, 2).0
+}
+
+/// A fenced response waits for the silent connection, whose output may be stuck as well.
+#[test]
+fn silent_connection_delays_its_session_briefly_and_is_reported() {
+    for reads in [0, 32] {
+        let gateway = start_with_pings();
+        let mut a = leading(&gateway);
+        let mut b = join(&gateway, &a, 1).unwrap();
+        b.shrink_receive_buffer();
+        b.submit(&Command::test_unit_ready());
+        (0..reads).for_each(|_| _ = b.submit(&Command::read(0, 2048)));
+        a.cmd_sn = b.cmd_sn;
+        let (begun, tag) = (clock::now(), a.submit(&pr_out(REGISTER, 0, 0, 1)));
+        while a.is_outstanding(tag) {
+            assert!(clock::since(begun) < Duration::from_secs(6), "with {reads} reads");
+            stay(&mut a, 1);
+        }
+        a.answer(tag).good();
+        stay(&mut a, 2);
+        assert_eq!(health_codes(&gateway), ["LUS_HOST_CONNECTION"]);
+    }
+}
+
+#[test]
+fn host_that_closes_a_connection_or_falls_silent_on_all_is_not_reported() {
+    let gateway = start_with_pings();
+    let mut a = leading(&gateway);
+    drop(join(&gateway, &a, 1).unwrap());
+    stay(&mut a, 2);
+    let _silent = join(&gateway, &a, 2).unwrap();
+    clock::coarsely(|| clock::pass(Duration::from_secs(10)));
+    assert_eq!(health_codes(&gateway), [""; 0]);
 }

@@ -23,6 +23,9 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// at once would reconnect before the next holder has the address. That holder resets the connection when it is ready.
 const FLOATING_RESET_DELAY: Duration = Duration::from_millis(300);
 
+/// The reason for the reset of a connection that takes no output.
+pub(super) const SEND_TIMEOUT: &str = "send timed out: the peer is not reading responses";
+
 /// Why a connection ended.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum End {
@@ -54,6 +57,20 @@ impl From<Disconnect> for End {
         match over {
             Disconnect::NoAccess => Self::CloseRequested,
             Disconnect::Lost => Self::Reset("a logical unit was lost with commands in flight"),
+        }
+    }
+}
+
+impl End {
+    /// Returns true if the connection has been silent for a while, as opposed to being closed or reset by the host.
+    fn is_timeout(&self) -> bool {
+        match self {
+            Self::Protocol(reason) => matches!(reason, CloseReason::NopTimeout | CloseReason::DataOutTimeout),
+            Self::Io(error) => {
+                matches!(error.kind(), io::ErrorKind::TimedOut | io::ErrorKind::HostUnreachable)
+            }
+            Self::Reset(reason) => *reason == SEND_TIMEOUT,
+            _ => false,
         }
     }
 }
@@ -109,6 +126,10 @@ impl Connection {
             && self.is_in_use()
         {
             self.service.tasks.sessions.note_reset_in_use(&self.handle, nexus);
+        }
+        if let Some(membership) = self.tasks.as_ref().and_then(Tasks::membership).filter(|_| end.is_timeout())
+        {
+            membership.session.note_timeout(self.address.to_canonical(), clock::now());
         }
         if matches!(end, End::CloseRequested | End::LoggedOut) {
             self.finish_gracefully(end).await;

@@ -12,7 +12,7 @@ use super::{Connection, End};
 impl Endpoint for Connection {
     type End = End;
     const EOF: End = End::Eof;
-    const SEND_TIMED_OUT: End = End::Reset("send timed out: the peer is not reading responses");
+    const SEND_TIMED_OUT: End = End::Reset(super::end::SEND_TIMEOUT);
     const RESPONDS_BEFORE_READING: bool = true;
 
     #[inline]

@@ -5,6 +5,7 @@
 
 use std::time::{Duration, Instant};
 
+use lus_map::{Code, HealthSubject};
 use lusd_common::clock;
 use lusd_tasks::task_set::Tasks;
 
@@ -14,6 +15,8 @@ use crate::shard_state::ShardState;
 /// Extra time allowed for a NOP-In ping's round trip when the next ping is scheduled. Without this slack, every reply
 /// would force the timer to be rescheduled.
 const PING_REPLY_SLACK: Duration = Duration::from_millis(50);
+/// How long health reports a connection that has timed out beside others of its session.
+const FAILED_CONNECTION_EXPIRY: Duration = Duration::from_secs(600);
 
 impl Connection {
     /// Runs expired timers.
@@ -27,6 +30,29 @@ impl Connection {
             self.proto.extend_ping(now);
         }
         self.proto.handle_timeout(now);
+        self.report_failed_sibling();
+    }
+
+    /// Raises a health check if another connection of the session has timed out, and the host still uses this one.
+    fn report_failed_sibling(&self) {
+        let Some((tasks, nexus)) = self.tasks.as_ref().zip(self.nexus.as_ref()) else { return };
+        let heard = self.proto.last_received();
+        let Some(address) = tasks.membership().and_then(|it| it.session.take_timeout(heard)) else { return };
+        let (host, target) = (&nexus.initiator, nexus.target.as_deref().unwrap_or_default());
+        let about = HealthSubject::Host {
+            initiator: host.clone(),
+            target: nexus.target.clone(),
+            key: address.to_string(),
+        };
+        let text = format!(
+            "the connection of {host} from {address} to {target} timed out, and delayed the other connections of its session"
+        );
+        self.shard.service.health_checks.raise_for(
+            FAILED_CONNECTION_EXPIRY,
+            Code::HostConnection,
+            about,
+            text,
+        );
     }
 
     /// Returns when to poll the timers next, given the time of the last poll. A busy connection polls every `TICK`. An

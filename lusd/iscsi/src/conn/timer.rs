@@ -11,9 +11,9 @@ use crate::error::CloseReason;
 use crate::params::SessionType;
 use crate::session::tasks::TaskState;
 
-/// Shorter NOP timeout for sessions with several connections, where one unresponsive connection blocks the commands on
+/// Shorter timeout for sessions with several connections, where one unresponsive connection blocks the commands on
 /// all the others.
-const SHARED_NOP_TIMEOUT: Duration = Duration::from_secs(3);
+const SHARED_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Interval at which a ping is considered again that [`Config::data_out_ping_delay`] has postponed.
 const POSTPONED_PING_INTERVAL: Duration = Duration::from_millis(250);
@@ -227,8 +227,13 @@ impl Connection {
     }
 
     fn nop_timeout(&self) -> Duration {
-        let timeout = self.config.nop_timeout;
-        if self.session.window.has_others() { timeout.min(SHARED_NOP_TIMEOUT) } else { timeout }
+        self.limit_if_shared(self.config.nop_timeout)
+    }
+
+    /// Shortens a `timeout` that detects a dead connection, if other connections of the session depend on this one.
+    #[must_use]
+    pub fn limit_if_shared(&self, timeout: Duration) -> Duration {
+        if self.session.window.has_others() { timeout.min(SHARED_TIMEOUT) } else { timeout }
     }
 
     fn send_ping(&mut self) {
