@@ -90,6 +90,11 @@ class Disk:
         with rbd.Image(self._io, self._name, read_only=True) as image:
             self.id = image.id()
 
+    def slow_down_maintenance(self) -> None:
+        """On so small an image, a flatten would often end before the fault."""
+        with self._opened(is_writable=True) as image:
+            image.metadata_set("conf_rbd_concurrent_management_ops", "3")
+
     def register_journal_client(self) -> None:
         """Registers a client that `rbd journal client disconnect` can act on. Its data is librbd's CliClientMeta."""
         self._io.execute(f"journal.{self.id}", "journal", "client_register", struct.pack("<I4sIBBII", 4, b"peer", 10, 2, 1, 4, 2))

@@ -41,6 +41,12 @@ class Gateways:
         self.health = SharedQuery(lambda: cluster.lus("health", "detail", check=False).stdout)
         cluster.lus("set", "nomove")
 
+    def configure(self, target: str, luns: dict[int, str]) -> None:
+        """Replaces the disks of the last round. Their images stay until the cluster is destroyed."""
+        mapped = [{"lun": lun, "disk": name} for lun, name in luns.items()]
+        spec = {"disks": list(luns.values()), "targets": [{"name": target, "open": True, "luns": mapped}]}
+        qa.run(["lus", "apply", "-i", "-", "--prune", "--yes-i-really-mean-it"], env=self.cluster.env, stdin=json.dumps(spec), timeout=2 * SETTLE_S)
+
     def exclude_standby(self) -> None:
         """New disks then go to the owner."""
         self.cluster.lus("daemon", "out", self._standby.id)
@@ -84,14 +90,9 @@ class Gateways:
         for daemon in self._owner, self._standby:
             qa.require(daemon.running(), f"{daemon.name} has ended; see {daemon.log}")
 
-    def find(self, names: Collection[str]) -> dict[str, str]:
-        """The entry of `lus lu ls` that has one of the names. Empty if there is none."""
-        return next((disk for disk in self._disks() if disk["name"] in names), {})
-
     def await_served(self, names: Collection[str]) -> None:
-        def state() -> tuple[str | None, str | None]:
-            disk = self.find(names)
-            return disk.get("state"), disk.get("owner")
+        def state() -> tuple[str, str] | None:
+            return next(((disk["state"], disk["owner"]) for disk in self._disks() if disk["name"] in names), None)
 
         try:
             qa.await_true("the disk is served", lambda: state() == ("serving", self._owner.id), SETTLE_S)

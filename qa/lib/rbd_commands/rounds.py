@@ -20,7 +20,7 @@ from rbd_commands.trial import Harmed, Trial
 
 # Long commands start first. When one of them has opened its image, the short commands start and the fault comes, each after a seeded delay up
 # to these times. The fault thus interrupts some commands, and others find the lock free.
-STAGGER_S = 1.5
+STAGGER_S = 1.0
 FAULT_DELAY_S = 0.7
 
 
@@ -56,10 +56,10 @@ class Round:
     def run(self) -> list[str]:
         """Returns the names of the rows that have failed."""
         gateways = self._gateways
-        gateways.cluster.lus("target", "create", self._target, "--open")
         gateways.exclude_standby()
         try:
-            self._each(lambda trial: trial.prepare(self._target))
+            self._each(Trial.prepare)
+            gateways.configure(self._target, {trial.lun.number: trial.disk.spec for trial in self._active})
             gateways.include_standby()
             self._each(Trial.start_load)
             if self._mode is Mode.OUTAGE:
@@ -80,9 +80,6 @@ class Round:
             qa.say(f"{trial.row.name} (kind {trial.row.kind}, {self._mode}): {'; '.join([*trial.notes, *([f'FAILED: {failure}'] if failure else [])])}")
         gateways.require_running()
         gateways.include_standby()
-        gateways.cluster.lus("target", "rm", self._target, "--yes-i-really-mean-it")
-        with concurrent.futures.ThreadPoolExecutor(len(self._trials)) as pool:
-            list(pool.map(Trial.remove, self._trials))
         return list(self._failures)
 
     def _each(self, step: Callable[[Trial], None]) -> None:

@@ -29,7 +29,7 @@ class Harmed(Exception):
 
 class Trial:
     def __init__(self, row: Row, disk: Disk, lun: Lun, gateways: Gateways, is_disturbed: bool, seed: str) -> None:
-        self.row, self.disk, self._lun, self._gateways, self._seed = row, disk, lun, gateways, seed
+        self.row, self.disk, self.lun, self._gateways, self._seed = row, disk, lun, gateways, seed
         self._cluster, self._is_disturbed = gateways.cluster, is_disturbed
         self._model = Model(b"")
         self._load: Load | None = None
@@ -44,23 +44,23 @@ class Trial:
         self.has_run = threading.Event()
         self.notes: list[str] = []
 
-    def prepare(self, target: str) -> None:
+    def prepare(self) -> None:
         self._model = Model(self.disk.create(random.Random(self._seed)))
         for command in self.row.before:
             self._cluster.rbd(*self.disk.expand(command))
         self.disk.refresh_id()
+        if self.row.is_long and self._is_disturbed:
+            self.disk.slow_down_maintenance()
         if "journal client disconnect" in self.row.subcommands:
             self.disk.register_journal_client()
         self._note_snapshots(-math.inf)
-        self._cluster.lus("lu", "add", self.disk.spec)
-        self._cluster.lus("lun", "map", target, self.disk.spec, "--lun", str(self._lun.number))
 
     def start_load(self) -> None:
         self._gateways.await_served(self.disk.names)
-        self._lun.capacity()
+        self.lun.capacity()
         if not self._may_see_errors:
-            self._lun.errors.clear()
-        self._load = Load(self._lun, self._model, min((OBJECTS, *self.row.sizes)), f"{self._seed} {self._changes}")
+            self.lun.errors.clear()
+        self._load = Load(self.lun, self._model, min((OBJECTS, *self.row.sizes)), f"{self._seed} {self._changes}")
 
     def _stop_load(self) -> None:
         if load := self._load:
@@ -170,10 +170,10 @@ class Trial:
 
     def _verify(self, when: str) -> None:
         self._stop_load()
-        qa.require(self._may_see_errors or not self._lun.errors, f"the host got {', '.join(sorted(self._lun.errors))}")
+        qa.require(self._may_see_errors or not self.lun.errors, f"the host got {', '.join(sorted(self.lun.errors))}")
         size, now = (self.row.sizes or (OBJECTS,))[-1] * OBJECT_BYTES, time.monotonic()
-        qa.require((found := self._lun.capacity()) == size, f"{when}, the disk has {found} bytes instead of {size}")
-        data = b"".join(self._lun.read(offset, READ_BYTES) for offset in range(0, size, READ_BYTES))
+        qa.require((found := self.lun.capacity()) == size, f"{when}, the disk has {found} bytes instead of {size}")
+        data = b"".join(self.lun.read(offset, READ_BYTES) for offset in range(0, size, READ_BYTES))
         qa.require(not (wrong := self._model.mismatch(0, data, now, now)), f"{when}, {wrong}")
 
     def compare(self) -> None:
@@ -190,16 +190,11 @@ class Trial:
         self.notes.append(f"{self._changes} changes and {len(snapshots)} snapshots verified")
 
     def abandon(self) -> None:
-        self._lun.is_abandoned = True
+        self.lun.is_abandoned = True
         try:
             self._stop_load()
         except qa.Failed as failure:
             self.notes.append(str(failure))
-
-    def remove(self) -> None:
-        """Keeps the image, because the cluster is destroyed anyway."""
-        if disk := self._gateways.find(self.disk.names):
-            self._cluster.lus("lu", "rm", disk["name"], "--keep-image", "--yes-i-really-mean-it")
 
 
 def _outcome(result: subprocess.CompletedProcess[str]) -> str:
