@@ -44,6 +44,7 @@ const OF_DISKS: &[&str] = &[
     "lu schedule add",
     "lu schedule rm",
     "lu flatten",
+    "lu forget-names",
     "lu trash",
     "lu restore",
     "lu rm",

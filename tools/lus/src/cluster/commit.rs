@@ -209,7 +209,7 @@ impl Attempt<'_> {
         check(&left).map_err(|failure| {
             Failure::new(failure.errno, failure.message + &protection::ways_out(&left, self.before))
         })?;
-        self.notes.extend(protection::kept(ends.iter().filter(|it| !left.contains(it))));
+        self.notes.extend(protection::kept(ends.iter().filter(|it| !left.contains(it)), &self.after()?));
         if next.is_some() {
             self.session.change_secrets(with_keys).await?;
             self.session.await_secrets_on_old_daemons(self.before).await?;

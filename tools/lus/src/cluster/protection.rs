@@ -24,12 +24,12 @@ pub(crate) fn list_ended<'a>(heading: &str, ended: impl IntoIterator<Item = &'a 
 }
 
 /// Names the restrictions that return with their host or disk, and says how to lift those that come from another target.
-pub(crate) fn kept<'a>(returned: impl IntoIterator<Item = &'a Ended>) -> Option<String> {
+pub(crate) fn kept<'a>(returned: impl IntoIterator<Item = &'a Ended>, map: &LusMap) -> Option<String> {
     let returned = Vec::from_iter(returned);
     let guessed = returned.iter().filter(|it| it.crosses_targets());
     let undo = commands(
         "this counts as a rename of the target; if the two targets are unrelated, run",
-        guessed.filter_map(|it| it.command_to_lift()).collect(),
+        guessed.filter_map(|it| it.command_to_lift(map)).collect(),
     );
     let names = returned.iter().map(ToString::to_string);
     (!returned.is_empty()).then(|| format!("this keeps {}{undo}", first_few(names)))
@@ -48,8 +48,9 @@ pub(crate) fn inherited((old, new): &(Iqn, Iqn)) -> String {
 pub(crate) fn commands_to_set<'a>(ended: impl IntoIterator<Item = &'a Ended>, map: &LusMap) -> String {
     // A command replaces a rule. The host's own rule comes after its target's, and so stays.
     let foreign = ended.into_iter().filter(|it| it.crosses_targets() && !it.is_covered);
-    let rules =
-        BTreeMap::from_iter(foreign.filter_map(|it| Some((it.command_to_lift(), it.command_to_set(map)?))));
+    let rules = BTreeMap::from_iter(
+        foreign.filter_map(|it| Some((it.command_to_lift(map), it.command_to_set(map)?))),
+    );
     commands("if the restrictions of the other target should apply, run", rules.into_values().collect())
 }
 

@@ -177,7 +177,7 @@ impl ImportArgs {
         let mut warning = self.confirm(&ends, returning.flatten())?;
         ends.retain(|it| !it.restriction.denies());
         warning.extend(protection::warning(&ends, &map, &next));
-        warning.extend(protection::kept(&limits));
+        warning.extend(protection::kept(&limits, &next));
         let report = |reply| warning.iter().fold(add_notes(reply, &plan), Reply::note);
         let content = format!(
             "{}, {}, {}, {}",
