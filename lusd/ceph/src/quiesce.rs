@@ -133,11 +133,13 @@ impl HeaderWatch {
         if let Some(Quiesce::Answered(result)) = running.get(&id) {
             return drop(notify.ack(&response(*result)));
         }
-        if running.insert(id, Quiesce::Unanswered(notify)).is_none() {
-            drop(running);
-            image.note_snapshot(true);
-            reaper::run(move || self.run_quiesce(id, image));
+        if let Some(Quiesce::Unanswered(earlier)) = running.insert(id, Quiesce::Unanswered(notify)) {
+            // After a reconnection the OSD delivers the same notification again, so an acknowledgement would count.
+            return earlier.ignore();
         }
+        drop(running);
+        image.note_snapshot(true);
+        reaper::run(move || self.run_quiesce(id, image));
     }
 
     /// Runs on a librados thread, so it must not block.

@@ -189,6 +189,11 @@ impl Notify {
         self.send_ack(payload)
     }
 
+    /// Drops the notify without an acknowledgement.
+    pub(crate) fn ignore(mut self) {
+        self.shared = None;
+    }
+
     fn send_ack(&mut self, payload: &[u8]) -> Result<()> {
         let Some(shared) = self.shared.take() else { return Ok(()) };
         let len = if payload.len() <= NOTIFY_MAX_BYTES { payload.len() } else { 0 };

@@ -254,10 +254,10 @@ async fn fence_of_a_client_that_freezes_after_agreeing_to_unlock_is_recorded() {
 async fn next_owner_records_the_short_fence_that_a_crashed_daemon_has_left() {
     for is_lock_broken in [true, false] {
         let Handover { world, owner, locker } = Handover::start(None).await;
+        world.external_client().blocklist_add(&locker, 3600 * SECOND).await;
         world.rados.state().images[0].notes.0.push((OwnerNote::Releasing, locker.clone()));
         world.inject(&owner.node, ProcessFault::Crash { restart: 5 * SECOND });
         world.rados.state().images[0].lock.take_if(|_| is_lock_broken);
-        world.external_client().blocklist_add(&locker, 3600 * SECOND).await;
         sleep(30 * SECOND).await;
         assert!(world.nodes().iter().filter_map(|node| node.daemon()).any(|daemon| daemon.serves(0)));
         assert!(world.map().fenced_at(&locker.parse().unwrap()).is_some());
