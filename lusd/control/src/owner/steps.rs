@@ -161,12 +161,17 @@ pub enum Obstacle {
 impl Obstacle {
     /// Returns the advice that removes the obstacle from `lu`, if a command does.
     pub fn remedy(&self, lu: &LuName) -> Option<String> {
-        let (lead, command) = match self {
-            Self::NoExclusiveLock => ("run", command!("rbd feature enable {} exclusive-lock", lu)),
-            Self::NonPrimary => ("promote it first", command!("lus map promote {}", lu)),
-            _ => return None,
-        };
-        Some(format!("{lead}: {command}"))
+        match self {
+            Self::NoExclusiveLock => {
+                Some(format!("run: {}", command!("rbd feature enable {} exclusive-lock", lu)))
+            }
+            Self::NonPrimary => Some(format!(
+                "promote it first: {}; if it was demoted here and no other site has promoted it: {}",
+                command!("lus map promote {}", lu),
+                command!("rbd mirror image promote {}", lu)
+            )),
+            _ => None,
+        }
     }
 
     /// Returns whether the obstacle persists until an administrator intervenes.
