@@ -35,10 +35,11 @@ class History:
         return events
 
     def _removal(self, events: list[Event], target: str, host: str) -> Event:
-        """One apply can change several targets, and its event names only the file."""
+        """A rename removes the old name. One apply can change several targets, and its event names only the file."""
         floor = max([0, *self.world.ledger.restores, *(it["epoch"] for it in self._removals)])
         changes = [it for it in events if it["kind"] == "config" and it["epoch"] > floor]
-        found = [it for it in changes if f"host rm {target} {host}" in it["reason"] or it["reason"].startswith("apply ")]
+        commands = (f"host rm {target} {host}", f"host rename {target} {host} ")
+        found = [it for it in changes if any(command in it["reason"] for command in commands) or it["reason"].startswith("apply ")]
         qa.require(found, f"lus events lacks the removal of {host} from {target}: {changes[-5:]}")
         return found[-1]
 
