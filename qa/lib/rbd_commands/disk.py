@@ -141,7 +141,8 @@ class Disk:
             return {snapshot["id"]: snapshot["name"] for snapshot in image.list_snaps()}
 
     def take_snapshot(self, name: str) -> None:
-        with self._opened(is_writable=True) as image:
+        # librbd repeats the request if another row fences the owner meanwhile, and then finds its own snapshot.
+        with self._opened(is_writable=True) as image, contextlib.suppress(rbd.ImageExists):
             image.create_snap(name)
 
     def read(self, snapshot: int | None = None) -> bytes:

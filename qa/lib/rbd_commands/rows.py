@@ -20,7 +20,7 @@ _OPTION_CODES = ("LUS_IMAGE_OPTION", "LUS_LU_QUARANTINED")
 IMAGE_OPTION = Notice(_OPTION_CODES, "rbd config image remove")
 POOL_OPTION = Notice(_OPTION_CODES, "rbd config pool remove")
 NO_LOCK = Notice(("LUS_LU_NOT_SERVED", "LUS_IMAGE_CHANGED", "LUS_LU_QUARANTINED"), "rbd feature enable")
-NON_PRIMARY = Notice(("LUS_IMAGE_CHANGED",), "lus map promote")
+NON_PRIMARY = Notice(("LUS_IMAGE_CHANGED",), "rbd mirror image promote")
 TRASHED = Notice(("LUS_IMAGE_CHANGED", "LUS_LU_NOT_SERVED"), "rbd trash restore")
 LOCKED = Notice(("LUS_FOREIGN_HOLDER",), "lus lu takeover")
 
