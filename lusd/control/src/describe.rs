@@ -17,6 +17,8 @@ pub struct Geometry {
     pub data_pool: Option<i64>,
     /// The write rate that RBD QoS allows, in bytes per second, if limited.
     pub rate_limit: Option<u64>,
+    /// Whether the image has the feature `journaling`.
+    pub is_journaled: bool,
 }
 
 /// Assumed number of commands that an initiator keeps in flight per LU (the Linux default).
@@ -27,16 +29,17 @@ const QUEUE_TIME_S: u64 = 15;
 /// Placeholder geometry of an image whose header has not been read yet. Initiators see no medium and ask again once the
 /// size is known.
 const UNKNOWN_GEOMETRY: Geometry =
-    Geometry { size: 0, object_size: 4 << 20, data_pool: None, rate_limit: None };
+    Geometry { size: 0, object_size: 4 << 20, data_pool: None, rate_limit: None, is_journaled: false };
 
 impl Geometry {
     /// Returns the geometry of an open image.
-    pub fn of_image(image: &Image) -> Self {
+    pub fn of_image(image: &Image, is_journaled: bool) -> Self {
         Self {
             size: image.size(),
             object_size: image.layout().contiguous(),
             data_pool: image.data_pool_id(),
             rate_limit: image.rate_limit(),
+            is_journaled,
         }
     }
 
@@ -161,7 +164,8 @@ pub(crate) mod tests {
         assert_eq!((unit.identity().serial(), unit.physical_block_exponent()), ("0123", 3));
         assert_eq!(unit.soft_threshold_percent(), None, "there is no pool");
         let lu = Lu { block_size: BlockSize::B4096, wwn: Some("500a0b1234567890".parse().unwrap()), ..lu };
-        let geometry = Geometry { size: 1 << 20, object_size: 8 << 20, data_pool: Some(3), rate_limit: None };
+        let geometry =
+            Geometry { size: 1 << 20, object_size: 8 << 20, data_pool: Some(3), ..UNKNOWN_GEOMETRY };
         let unit = logical_unit(&lu, geometry, 20, AccessState::Transitioning).unwrap();
         assert_eq!((unit.physical_block_exponent(), unit.limits().object_bytes), (0, 8 << 20));
         assert_eq!(unit.identity().naa().to_string(), "500a0b1234567890");

@@ -33,6 +33,9 @@ use crate::reservation::PrState;
 use crate::sense::{CheckCondition, Fault, SenseFormat};
 use crate::spc::ModeParameters;
 
+/// The data in one entry of an RBD journal. The next owner may replay only some entries of a longer write.
+const JOURNAL_ENTRY_BYTES: u64 = 64 << 10;
+
 /// LOGICAL BLOCK LENGTH.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum BlockSize {
@@ -141,6 +144,7 @@ pub struct LogicalUnit {
     access: AtomicU8,
     operation: OperationCell,
     read_only: AtomicBool,
+    is_journaled: AtomicBool,
     /// SWP of the Control mode page.
     software_write_protect: AtomicBool,
     /// D_SENSE of the Control mode page.
@@ -180,6 +184,7 @@ impl LogicalUnit {
             access: AtomicU8::new(access as u8),
             operation: OperationCell::default(),
             read_only: AtomicBool::new(config.read_only),
+            is_journaled: AtomicBool::new(false),
             software_write_protect: AtomicBool::new(false),
             descriptor_sense: AtomicBool::new(false),
             task_aborted_status: AtomicBool::new(ModeParameters::default().task_aborted_status),
@@ -282,19 +287,28 @@ impl LogicalUnit {
     }
 
     /// MAXIMUM COMPARE AND WRITE LENGTH in bytes: at most one journal entry, one RADOS object, and half the maximum
-    /// transfer length.
+    /// transfer length. It is advertised, so it does not depend on journaling. At most 128 blocks fit the 8-bit field.
     pub fn compare_and_write_bytes_max(&self) -> u64 {
-        /// The data in one entry of an RBD journal. The next owner may replay only some entries of a longer write, and
-        /// journaling can be enabled at any time. At most 128 blocks, which fits the 8-bit field.
-        const JOURNAL_ENTRY_BYTES: u64 = 64 << 10;
         JOURNAL_ENTRY_BYTES.min(self.limits().object_bytes).min(self.transfer_bytes_max / 2)
     }
 
     /// Maximum atomic write length in bytes: one RADOS object, capped by the maximum transfer length and the 16-bit
-    /// TRANSFER LENGTH field.
+    /// TRANSFER LENGTH field. With a journal it is one entry. That cannot be the limit of every LU, because libiscsi's
+    /// conformance tests write 256 blocks, whatever is advertised.
     pub fn atomic_bytes_max(&self) -> u64 {
         let field = u64::from(u16::MAX) << self.block_size.shift();
-        self.limits().object_bytes.min(self.transfer_bytes_max).min(field)
+        let most = if self.is_journaled() { JOURNAL_ENTRY_BYTES } else { field };
+        self.limits().object_bytes.min(self.transfer_bytes_max).min(most)
+    }
+
+    /// Whether the backend passes writes through an RBD journal.
+    pub fn is_journaled(&self) -> bool {
+        self.is_journaled.load(Ordering::Acquire)
+    }
+
+    /// Records whether the backend has a journal. That changes no advertised limit.
+    pub fn set_journaled(&self, is_journaled: bool) {
+        self.is_journaled.store(is_journaled, Ordering::Release);
     }
 
     /// The single value advertised as MAXIMUM ATOMIC TRANSFER LENGTH, ATOMIC ALIGNMENT and ATOMIC TRANSFER LENGTH

@@ -127,6 +127,20 @@ fn concurrent_compare_and_write_loses_no_update() {
     assert_eq!(unit.gate.in_flight(), 0);
 }
 
+#[test]
+fn write_atomic_that_a_journal_would_split_is_refused_on_every_path() {
+    let cluster = Cluster::start(&limits());
+    for gateway in &cluster.gateways[..2] {
+        let mut host = gateway.session();
+        cluster.units[0].scsi.set_journaled(false);
+        host.run(&write_atomic(0, &vec![1; 128 << 10])).good();
+        cluster.units[0].scsi.set_journaled(true);
+        assert_eq!(host.fails(&write_atomic(0, &vec![2; 80 << 10])), INVALID_FIELD_IN_CDB);
+        assert!(host.run(&Command::read(0, 256)).good().data == vec![1; 128 << 10]);
+        host.run(&write_atomic(0, &vec![3; 64 << 10])).good();
+    }
+}
+
 /// The WRITE ATOMIC is larger than one back end operation. Another host must still read all of its data or none.
 #[test]
 fn concurrent_read_never_sees_a_partial_atomic_write() {

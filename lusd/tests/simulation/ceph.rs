@@ -38,7 +38,7 @@ use crate::world::{Node, lu_index};
 const EXPIRE_SHORT: Duration = Duration::from_secs(3600);
 
 const GEOMETRY: Geometry =
-    Geometry { size: 1 << 30, object_size: 4 << 20, data_pool: None, rate_limit: None };
+    Geometry { size: 1 << 30, object_size: 4 << 20, data_pool: None, rate_limit: None, is_journaled: false };
 /// The LU whose image has so many objects that daemons open it in a client for large images.
 pub(crate) const LARGE_LU: usize = 2;
 

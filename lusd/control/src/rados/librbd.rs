@@ -124,6 +124,7 @@ async fn read_geometry(
         object_size: header.layout.contiguous(),
         data_pool: Some(header.data_pool_id.unwrap_or(pool.id())),
         rate_limit: options?.with_overrides(&header).rate_limit(),
+        is_journaled: header.features.contains(Features::JOURNALING),
     })
 }
 
@@ -321,7 +322,7 @@ impl OpenImage for CephImage {
     }
 
     fn geometry(&self) -> Geometry {
-        Geometry::of_image(&self.image)
+        Geometry::of_image(&self.image, self.space.is_journaled())
     }
 
     fn interrupted_erase(&self) -> Boxed<'_, Operation> {
