@@ -60,7 +60,7 @@ AUTOMATIC = (
 )
 
 _DATA = (
-    Row("flatten-with-snapshot", ("flatten: {image}",), Layout(ancestors=1, has_snapshot=True), is_racy=True, traps=(traps.FULL_POOL,)),
+    Row("flatten-with-snapshot", ("flatten: {image}",), Layout(ancestors=1, has_snapshot=True), is_racy=True, traps=(traps.FULL_POOL, traps.SKIPPED_OBJECTS)),
     Row("flatten-without-object-map", ("flatten: {image}",), Layout(ancestors=1, has_object_map=False), is_racy=True),
     Row("flatten-journaled", ("flatten: {image}",), Layout(ancestors=1, has_journal=True), is_racy=True),
     Row(

@@ -29,6 +29,12 @@ REMOVES = Trap("migration prepare", Trigger.FREE_LOCK, _LOCK_IS_FREE)
 JOURNAL = Trap("journal import", Trigger.ALWAYS, "it writes to the journal without the lock, and librbd replays the journal when it takes the lock")
 ROLLBACK = Trap("released", Trigger.ELSEWHERE, "a rollback that ends with an error leaves no trace, and fast-diff belongs to librbd")
 FULL_POOL = Trap("full pool", Trigger.ELSEWHERE, "librbd starts the flatten in the owner, which can neither refuse nor precede it")
+SKIPPED_OBJECTS = Trap(
+    "owner dies",
+    Trigger.ELSEWHERE,
+    "librbd skips the objects whose copy-up was interrupted, and either no daemon runs or the flatten ends before the owner has found them",
+    "before 18.2.5, and 19 before 19.2.2",
+)
 STALE_PARENT = Trap("at once", Trigger.ALWAYS, "librbd reads the header of a parent only once, and the owner needs a moment to reopen the clone")
 OVERLAP = Trap("migrates", Trigger.ALWAYS, "rbd does not know the operations that the LUS map records")
 WRONG_COPY = Trap("sparsify", Trigger.ELSEWHERE, "rbd-mirror omits deallocations and removed snapshots, and the owner cannot refuse these commands")
