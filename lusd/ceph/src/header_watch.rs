@@ -31,8 +31,8 @@ const REWATCH_RETRY: Duration = Duration::from_secs(1);
 /// The time after a loss of the watch within which a running rebuild shows itself. It reports its progress, and without
 /// that its requester asks again after 30 s.
 const GAP_AFTERMATH: Duration = Duration::from_secs(40);
-/// Tells this watch's acknowledgement of an empty notification from librbd's.
-const NOT_LIBRBD: &[u8] = b"lus";
+/// Tells this watch's acknowledgement of an empty notification from librbd's, which has a payload too.
+pub(crate) const NOT_LIBRBD: &[u8] = b"lus";
 
 /// The watch, and the state that follows from its notifications.
 pub(crate) struct HeaderWatch {

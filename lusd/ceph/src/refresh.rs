@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use crate::header_watch::NOT_LIBRBD;
 use crate::{Errno, Error, Image, Pool, ReadOp, Result};
 
 /// How long each notification waits for the watchers. The first timeout is short, because the watch of a dead client
@@ -45,8 +46,7 @@ impl Image {
         let client = pool.cluster().instance_id();
         for timeout in NOTIFY_TIMEOUTS {
             let reply = pool.notify(&object, Bytes::new(), timeout).await?;
-            // The acknowledgement of the header watch has a payload.
-            if reply.acks.iter().any(|ack| ack.watcher.client == client && ack.payload.is_empty()) {
+            if reply.acks.iter().any(|ack| ack.watcher.client == client && ack.payload != NOT_LIBRBD) {
                 return self.call("rbd_get_size", |inner| inner.update_size()).await;
             }
         }
