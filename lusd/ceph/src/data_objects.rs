@@ -6,7 +6,7 @@ use std::ops::Range;
 use tokio::task::JoinSet;
 
 use crate::object_map::{MAP_CHUNK, STATES_PER_BYTE, is_listed, map_name};
-use crate::{Error, ImageHeader, Layout, Pool, ReadOp, Result};
+use crate::{Error, ImageHeader, Layout, OwnerNote, Pool, ReadOp, Result};
 
 /// Maximum number of concurrent object lookups.
 const LOOKUPS: usize = 64;
@@ -97,7 +97,8 @@ impl Pool {
     ///
     /// A rollback first replaces the map with the snapshot's. Newer objects that it has not removed yet then read as
     /// zeroes until a write uncovers them, and a repeated rollback skips them. A map that differs from those of all
-    /// snapshots is therefore left alone.
+    /// snapshots is therefore left alone, unless a [note](OwnerNote::RepairingMap) shows that an unfinished repair has
+    /// changed it.
     ///
     /// # Errors
     /// Any RADOS error; [`Error::Malformed`] for an unknown encoding.
@@ -106,13 +107,27 @@ impl Pool {
         image_id: &str,
         progress: impl FnMut(u64, u64),
     ) -> Result<u64> {
+        let note = OwnerNote::RepairingMap;
+        // Another repair sets the note before it changes the map, so the note must be read last.
+        if !self.has_map_of_snapshot(image_id).await? && self.owner_notes(image_id).await?.get(note).is_none()
+        {
+            return Ok(0);
+        }
+        self.set_owner_note(image_id, note, "1").await?;
+        let found = self.list_existing_objects(image_id, progress).await?;
+        self.remove_owner_note(image_id, note, "1").await?;
+        Ok(found)
+    }
+
+    /// Returns whether an image's object map equals that of one of its snapshots.
+    async fn has_map_of_snapshot(&self, image_id: &str) -> Result<bool> {
         let head = map_name(image_id, None);
         for snapshot in self.snapshot_entries(image_id).await?.iter().rev() {
             if self.maps_are_equal(&head, &map_name(image_id, Some(snapshot.id))).await? {
-                return self.list_existing_objects(image_id, progress).await;
+                return Ok(true);
             }
         }
-        Ok(0)
+        Ok(false)
     }
 
     /// A missing map equals no other.

@@ -11,13 +11,16 @@ pub enum OwnerNote {
     ServedAs,
     /// The address of a client outside LUS that has agreed to release the lock, and that librbd may therefore evict.
     Releasing,
+    /// Present while the object map is being repaired after an interrupted rollback.
+    RepairingMap,
     /// The global ID of the last client that has requested this operation, until the operation completes.
     Requester(Maintenance),
 }
 
-const KEYS: [(OwnerNote, &str); 8] = [
+const KEYS: [(OwnerNote, &str); 9] = [
     (OwnerNote::ServedAs, "lus_served_as"),
     (OwnerNote::Releasing, "lus_releasing"),
+    (OwnerNote::RepairingMap, "lus_repairing_map"),
     (OwnerNote::Requester(Maintenance::Flatten), "lus_request_flatten"),
     (OwnerNote::Requester(Maintenance::Rebuild), "lus_request_rebuild"),
     (OwnerNote::Requester(Maintenance::Resize), "lus_request_resize"),

@@ -8,4 +8,5 @@ mod quiesce;
 mod rados;
 mod rbd;
 mod refresh;
+mod rollback;
 mod support;
