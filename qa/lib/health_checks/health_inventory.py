@@ -134,7 +134,12 @@ CAUSES = (
     Cause("LUS_HOST_TWICE", "from behind one address", DISKS, "hosts_misconfigured"),
     Cause("LUS_HOST_PATHS", "a login at one daemon only", DISKS, "hosts_misconfigured"),
     Cause("LUS_HOST_PATHS", "a host lost a session and did not log in again", "qa/checks/host-paths", "live_sessions"),
-    Cause("LUS_HOST_CONNECTION", "one of two connections falls silent", "lusd/tests/data_path/connections.rs", "silent_connection_delays_its_session_briefly_and_is_reported"),
+    Cause(
+        "LUS_HOST_CONNECTION",
+        "one of two connections falls silent",
+        "lusd/tests/data_path/connections.rs",
+        "silent_connection_delays_its_session_briefly_and_is_reported",
+    ),
     Cause("LUS_HOST_DETOUR", "I/O on all paths (QA_FULL=1)", "qa/checks/two-daemons", "check_detour"),
     Cause("LUS_HOST_PORTALS", "the host's only daemon is down", DAEMONS, "portal_address_missing"),
     Cause("LUS_PORTAL_NO_HOLDER", "no daemon is in the portal's subnet", PORTALS, "unusable_addresses"),
