@@ -143,7 +143,7 @@ fn resume_serving(
     let now = unit.name();
     let mut draft = Draft::new(map, origin);
     draft.put(&unit);
-    draft.finish(command, format!("logical unit '{now}' is served again"))
+    draft.finish(command, format!("logical unit '{now}' is handed back to the daemons"))
 }
 
 /// Starts or resumes the migration of an LU to another image, run by the RADOS client `migration.by`. The LU must still

@@ -479,7 +479,7 @@ impl Step<'_> {
             self.mark_finished(client).await
         };
         match back.await {
-            Ok(()) => failure.message += &format!("; logical unit {name} is served again from where it was"),
+            Ok(()) => failure.message += &format!("; logical unit {name} stays on its current image"),
             Err(other) => {
                 failure.message += &format!("; {}", other.message);
                 failure = with_resume_hint(failure, command);

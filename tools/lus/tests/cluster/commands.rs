@@ -427,7 +427,7 @@ fn released_lu_keeps_its_id_wwn_and_serial_when_reacquired_from_a_copy_of_its_im
     assert!(refused.failure(1).contains("looks like another disk"), "{refused:?}");
     assert_eq!(info(&image)["state"], "released", "nothing was changed");
     let back = f.lus(&format!("lu reacquire {image} --image {new}"));
-    assert_eq!(back.message(), format!("logical unit '{new}' is served again"));
+    assert_eq!(back.message(), format!("logical unit '{new}' is handed back to the daemons"));
     let after = info(&new);
     for key in ["id", "wwn", "serial", "size_bytes"] {
         assert_eq!(after[key], before[key], "{key}");
