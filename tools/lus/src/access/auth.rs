@@ -130,11 +130,11 @@ pub(crate) enum HostAuth {
         #[arg(value_name = "INITIATOR_IQN")]
         initiator: Iqn,
     },
-    /// List the hosts of a target that have their own CHAP secret or NVMe key (secrets are not shown)
+    /// List the hosts that have their own CHAP secret or NVMe key (secrets are not shown)
     Ls {
-        /// Target IQN
+        /// Target IQN or subsystem NQN [default: all]
         #[arg(value_name = "IQN")]
-        target: Iqn,
+        target: Option<Iqn>,
     },
 }
 
@@ -197,9 +197,12 @@ impl HostAuth {
                 }
                 remove(session, Subject::Host(target.clone(), initiator.clone())).await
             }
-            Self::Ls { target } => {
+            Self::Ls { target: Some(target) } => {
                 check_target(&*session.map().await?, target)?;
                 list(session, |subject| matches!(subject, Subject::Host(of, _) if of == target)).await
+            }
+            Self::Ls { target: None } => {
+                list_with(session, |subject| matches!(subject, Subject::Host(..)), true).await
             }
         }
     }
@@ -397,6 +400,17 @@ pub(crate) async fn record_events(
 /// Removes the CHAP credentials of a target or host that was just removed. If the credentials cannot be removed, for
 /// example for lack of caps, adds a warning to `reply`, because they would apply again if the name is reused.
 pub(crate) async fn purge_credentials(session: &Session, gone: &Subject, reply: Reply) -> Reply {
+    const ADVICE: &str = "its secrets and keys are removed too; if you add the host again, set them again";
+    purge_and_advise(session, gone, reply, matches!(gone, Subject::Host(..)).then_some(ADVICE)).await
+}
+
+/// [`purge_credentials`] with another note for the case that it has removed any.
+pub(crate) async fn purge_and_advise(
+    session: &Session,
+    gone: &Subject,
+    reply: Reply,
+    advice: Option<&'static str>,
+) -> Reply {
     let step = |secrets: &Secrets| match gone {
         Subject::Target(target) => secrets.remove_target(target),
         Subject::Host(target, host) => secrets.remove_host(target, host),
@@ -419,10 +433,8 @@ pub(crate) async fn purge_credentials(session: &Session, gone: &Subject, reply: 
         session.change_secrets(step).await.map(|_| Some(is_admitted))
     };
     match purge.await {
-        Ok(Some(false)) if matches!(gone, Subject::Host(..)) => {
-            reply.note("its secrets and keys are removed too; if you add the host again, set them again")
-        }
-        Ok(None | Some(false)) => reply,
+        Ok(Some(false)) => advice.into_iter().fold(reply, Reply::note),
+        Ok(None) => reply,
         Ok(Some(true)) => reply.note("this ends its own authentication, and the open target still admits it"),
         Err(failure) => {
             reply.note(format!("its secrets and keys, if any, were not removed: {}", failure.message))
@@ -549,6 +561,15 @@ const COLUMNS: [Column; 5] = [
 
 /// Lists the CHAP names, the time of each change and the ID of each secret, but no secret.
 pub(crate) async fn list(session: &Session, wanted: impl Fn(&Subject) -> bool) -> Result<Reply> {
+    list_with(session, wanted, false).await
+}
+
+/// [`list`], with a column for each host's target if `shows_target`.
+async fn list_with(
+    session: &Session,
+    wanted: impl Fn(&Subject) -> bool,
+    shows_target: bool,
+) -> Result<Reply> {
     let secrets = session.secrets().await?;
     let found = || secrets.iter().flat_map(Secrets::iter).filter(|(subject, _)| wanted(subject));
     let own_name = |chap: &Chap| chap.target.as_ref().map(|own| own.name().to_owned());
@@ -563,13 +584,17 @@ pub(crate) async fn list(session: &Session, wanted: impl Fn(&Subject) -> bool) -
         let own = own_name(chap).unwrap_or_else(|| "-".to_owned());
         let changed =
             if chap.is_lock() { "locked by a restore".to_owned() } else { chap.changed.to_string() };
-        vec![
+        let mut row = vec![
             name,
             chap.initiator.name().to_owned(),
             own,
             changed,
             key_id(chap).map_or_else(|| "-".to_owned(), |id| id.to_string()),
-        ]
+        ];
+        if let (Subject::Host(target, _), true) = (subject, shows_target) {
+            row.push(target.to_string());
+        }
+        row
     });
     let json: Vec<Value> = found()
         .map(|(subject, chap)| {
@@ -579,17 +604,18 @@ pub(crate) async fn list(session: &Session, wanted: impl Fn(&Subject) -> bool) -
                 Subject::Host(target, initiator) => (Some(target), Some(initiator)),
             };
             json!({
-                           "target": target,
-                           "host": host,
-                           "name": chap.initiator.name(),
-                           "mutual_name": own_name(chap),
-                           "changed": chap.changed,
-                           "locked": chap.is_lock(),
-            "key_id": key_id(chap),
-                       })
+                "target": target,
+                "host": host,
+                "name": chap.initiator.name(),
+                "mutual_name": own_name(chap),
+                "changed": chap.changed,
+                "locked": chap.is_lock(),
+                "key_id": key_id(chap),
+            })
         })
         .collect();
-    Ok(Reply::data(table(&COLUMNS, rows), json))
+    let columns = Vec::from_iter(COLUMNS.into_iter().chain(shows_target.then_some(("TARGET", Align::Left))));
+    Ok(Reply::data(table(&columns, rows), json))
 }
 
 #[cfg(test)]

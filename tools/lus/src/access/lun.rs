@@ -163,12 +163,28 @@ impl LunCommand {
             }
             Self::Unmap(Mapping { target, lu, lun, host, .. }) => {
                 let ask = UnmapLun { target: target.clone(), lu: lu.clone(), lun: *lun, host: host.clone() };
-                Ok(session.change(|map, origin| change::lun::unmap(map, origin, &ask)).await?.into_reply())
+                match session.change(|map, origin| change::lun::unmap(map, origin, &ask)).await {
+                    Ok(changed) => Ok(changed.into_reply()),
+                    Err(failure) => Err(with_unmap_advice(session, &ask, failure).await),
+                }
             }
             Self::Pv(volume) => volume.run(session).await,
             Self::Ls(args) => args.run(session).await,
         }
     }
+}
+
+/// Adds the missing option to the `failure` of an unmap for all hosts, if only single hosts or groups have the disk.
+async fn with_unmap_advice(session: &Session, ask: &UnmapLun, mut failure: Failure) -> Failure {
+    if failure.errno == Errno::ENOENT
+        && ask.host.is_none()
+        && let Ok(Some(map)) = session.map_if_any().await
+        && let Some(lu) = map.lu_named(&ask.lu)
+        && map.luns(&ask.target).find(|it| it.lu == lu.id).is_some_and(|it| it.host.is_some())
+    {
+        failure.message += "; name its hosts with --host, or its group with --group";
+    }
+    failure
 }
 
 /// Checks that `lu` has no registrations that hosts of the other protocol left behind. Their reservation would lock the

@@ -31,6 +31,7 @@ const OF_HOSTS: &[&str] = &[
 /// The commands that take several disks as their argument `lu`. The commands of snapshots are not among them, because
 /// only a disk group makes the snapshots of several disks consistent.
 const OF_DISKS: &[&str] = &[
+    "lu create",
     "lu add",
     "lu info",
     "lu move",

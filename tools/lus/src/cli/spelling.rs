@@ -29,7 +29,7 @@ const OPTION_ALIASES: [(&str, &[&str]); 4] = [
     ("write-bandwidth", &["write-bps"]),
 ];
 /// Advice for a word that cannot be translated. Each row has the command, which is empty for all that set a secret, and the word.
-const HINTS: [(&str, &str, &str); 9] = [
+const HINTS: [(&str, &str, &str); 10] = [
     (
         "",
         "--password",
@@ -38,6 +38,7 @@ const HINTS: [(&str, &str, &str); 9] = [
     ("host auth set", "--user", "--user is the Ceph user of this command; the name for CHAP is --chap-name"),
     ("host", "set-chap", "to set a host's secret: lus host auth set TARGET HOST --in-file FILE"),
     ("host", "info", "to show a host: lus host ls TARGET, and lus host connections TARGET HOST"),
+    ("daemon", "info", "to show the daemons: lus daemon ls; to show their disks: lus lu ls"),
     ("lu trash", "ls", "lus lu ls shows the disks in the trash too, with the state trashed"),
     ("lu ls", "--trash", "lus lu ls shows the disks in the trash too, with the state trashed"),
     ("lu clone", "--pool", "name the pool in the new disk: lus lu clone POOL/IMAGE@SNAPSHOT POOL/NEW"),
@@ -69,8 +70,13 @@ pub(crate) fn hint(path: &str, words: &[String]) -> Option<&'static str> {
 /// Translates the words of a command line, which begin with the program's name.
 pub(crate) fn translate(root: &Command, words: Vec<OsString>) -> Vec<OsString> {
     let Some(mut line) = Line::split(root, &words) else { return words };
-    let is_changed =
-        [line.name_input_file(), line.name_host(), line.place_named_arguments(), line.split_snapshot()];
+    let is_changed = [
+        line.name_input_file(),
+        line.name_host(),
+        line.place_named_arguments(),
+        line.split_snapshot(),
+        line.complete_new_name(),
+    ];
     if !is_changed.contains(&true) {
         return words;
     }
@@ -184,7 +190,14 @@ impl<'a> Line<'a> {
     fn place_named_arguments(&mut self) -> bool {
         let is_changed = !self.named.is_empty() || self.pool.is_some();
         for (position, value) in std::mem::take(&mut self.named) {
-            if position <= self.positional.len() {
+            // The size follows all disks, if there are several.
+            let is_disk = |word: &OsString| word.as_encoded_bytes().contains(&b'/');
+            if self.position_of("size") == Some(position)
+                && self.positional.len() > 1
+                && self.positional.iter().all(is_disk)
+            {
+                self.positional.push(value);
+            } else if position <= self.positional.len() {
                 self.positional.insert(position, value);
             }
         }
@@ -198,6 +211,16 @@ impl<'a> Line<'a> {
             (None, _) => {}
         }
         is_changed
+    }
+
+    /// `lus lu rename rbd/web1 shop1` is `lus lu rename rbd/web1 rbd/shop1`.
+    fn complete_new_name(&mut self) -> bool {
+        let (["lu", "rename"], [old, new]) = (&self.path[..], &mut self.positional[..]) else { return false };
+        let place = old.to_str().and_then(|text| text.rsplit_once('/'));
+        let image = new.to_str().filter(|text| !text.contains(['/', ':']));
+        let Some(((place, _), image)) = place.zip(image) else { return false };
+        *new = format!("{place}/{image}").into();
+        true
     }
 
     /// `lus lu snap rm rbd/web1@monday` is `lus lu snap rm rbd/web1 monday`.
@@ -243,6 +266,8 @@ mod tests {
             ("lu snap hold --tag tape rbd/a@-s", "lu snap hold --tag tape -- rbd/a -s"),
             ("lu group snapshot remove db@s --if-exists", "lu group snap rm db s --if-exists"),
             ("lu mv rbd/a rbd/b", "lu rename rbd/a rbd/b"),
+            ("lu mv rbd/ns/a b --forget", "lu rename rbd/ns/a rbd/ns/b --forget"),
+            ("lu rename -p ssd a b", "lu rename ssd/a ssd/b"),
             ("lun list", "lun ls"),
             ("lun ls iqn.a iqn.b", "lun ls iqn.a --host iqn.b"),
             ("lu ls -p ssd", "lu ls ssd"),

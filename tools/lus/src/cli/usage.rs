@@ -242,7 +242,7 @@ pub(crate) fn leaves(root: &Command) -> Vec<(String, &Command)> {
     found
 }
 
-/// Formats a command's usage and summary, such as `lu create <lu> <size> [--block-size 512|4096] :  create ...`.
+/// Formats a command's usage and summary, such as `lu create <lu>... <size> [--block-size 512|4096] :  create ...`.
 fn signature(path: &str, command: &Command) -> String {
     let about = command.get_about().map(ToString::to_string).unwrap_or_default();
     let mut letters = about.trim_end_matches('.').chars();
@@ -250,7 +250,7 @@ fn signature(path: &str, command: &Command) -> String {
     format!("{} :  {}{}", usage(path, command), first.map(String::from).unwrap_or_default(), letters.as_str())
 }
 
-/// Formats a command's usage line, such as `lu create <lu> <size> [--block-size 512|4096]`.
+/// Formats a command's usage line, such as `lu create <lu>... <size> [--block-size 512|4096]`.
 pub(crate) fn usage(path: &str, command: &Command) -> String {
     let mut text = path.to_owned();
     let own = |arg: &&Arg| !arg.is_global_set() && !matches!(arg.get_id().as_str(), "help" | "version");
@@ -348,7 +348,7 @@ mod tests {
         assert_eq!(
             invalid("lu create rbd/x 10X --wwn 1"),
             "Invalid command: invalid size '10X': the units are B, K, M, G, T, P and E, or KiB and so on: powers of 1024, as for rbd\n\
-             lu create <lu> <size> [--block-size 512|4096] [--physical-block-size 512|4096|16384|65536] [--wwn <hex>] \
+             lu create <lu>... <size> [--block-size 512|4096] [--physical-block-size 512|4096|16384|65536] [--wwn <hex>] \
              [--serial <text>] [--vendor <text>] [--product <text>] [--read-only] [--detect-zeroes] [--object-size <size>] [--data-pool <pool>] [--like <lu>] [--fail-if-exists] :  \
              create an RBD image and add it as a logical unit\nError EINVAL: invalid command\n"
         );

@@ -24,6 +24,9 @@ use crate::cluster::image;
 use crate::cluster::session::Session;
 use crate::daemons::location::LocationCommand;
 
+/// Introduces the command that ends a former name.
+const FORGET_ADVICE: &str = "; to stop the old name from meaning this disk: ";
+
 /// Replaces each former name in `command` by the disk's current name, and says so.
 ///
 /// # Errors
@@ -41,9 +44,14 @@ pub(crate) async fn update_names(session: &Session, command: &mut Command) -> Re
     };
     follow_renames(session, exact.as_slice(), intent).await?;
     let notes = make_current(session, disks_of(command), intent).await?;
-    if !matches!(command, Command::Lu(LuCommand::ForgetNames { .. } | LuCommand::Rename { forget: true, .. }))
-    {
-        notes.iter().for_each(print_stderr);
+    let forgets = matches!(
+        command,
+        Command::Lu(LuCommand::ForgetNames { .. } | LuCommand::Rename { forget: true, .. })
+    );
+    for note in &notes {
+        print_stderr(
+            note.split_once(FORGET_ADVICE).filter(|_| forgets).map_or(note.as_str(), |(fact, _)| fact),
+        );
     }
     Ok(())
 }
@@ -88,7 +96,7 @@ pub(crate) async fn make_current(
             }
         }
         notes.push(format!(
-            "logical unit '{name}' is now called '{current}'; to stop the old name from meaning this disk: {}",
+            "logical unit '{name}' is now called '{current}'{FORGET_ADVICE}{}",
             command!("lus lu forget-names {}", current)
         ));
         *name = current;

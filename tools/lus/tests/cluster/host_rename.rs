@@ -26,7 +26,13 @@ fn new_name_gets_everything_that_the_old_name_had() {
         let (spec, keys) = (f.lus("export").data().to_owned(), key_ids());
         let options = if kind == "iqn" { format!("--chap-name {new}") } else { String::new() };
 
-        run(&f, &format!("host rename {target} {old} {new} {options}"));
+        let said = run(&f, &format!("host rename {target} {old} {new} {options}"));
+        assert!(!said.contains("removed"), "{said}");
+        for (noun, field) in [("auth", "host"), ("group", "hosts")] {
+            let listed = f.lus(&format!("host {noun} ls -f json")).json();
+            assert!(listed[0]["target"] == target && listed[0][field].to_string().contains(&new), "{listed}");
+            assert!(f.lus(&format!("host {noun} ls")).data().contains(&target));
+        }
         assert_eq!(f.lus("export").data(), spec.replace(&old, &new));
         assert_eq!(key_ids(), keys);
         assert_eq!(f.lus(&format!("host auth ls {target} -f json")).json()[0]["host"], new);

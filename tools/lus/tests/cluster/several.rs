@@ -6,13 +6,11 @@ use crate::support::Fixture;
 #[test]
 fn each_name_is_handled_and_a_failure_does_not_stop_the_others() {
     let f = Fixture::new();
-    run(
-        &f,
-        "target create iqn.t; host add iqn.t iqn.a iqn.b iqn.c; lu create null:x 1M; lu create null:y 1M",
-    );
+    run(&f, "target create iqn.t; host add iqn.t iqn.a iqn.b iqn.c; lu create null:x null:y 1M");
     run(&f, "lun map iqn.t null:x null:y --host iqn.a --host iqn.b");
     let count = |listing: &str| f.lus(&format!("{listing} -f json")).json().as_array().unwrap().len();
     assert_eq!(count("lun ls iqn.t"), 4);
+    assert!(f.lus("lun unmap iqn.t null:x").failure(2).contains("with --host"));
 
     let printed = f.lus("host auth set iqn.t iqn.a iqn.b -f json").data().to_owned();
     let secrets =

@@ -81,11 +81,11 @@ pub(crate) enum GroupCommand {
         #[command(flatten)]
         portals: PortalArgs,
     },
-    /// List the host groups of a target
+    /// List host groups
     Ls {
-        /// Target IQN or subsystem NQN
+        /// Target IQN or subsystem NQN [default: all]
         #[arg(value_name = "IQN")]
-        target: Iqn,
+        target: Option<Iqn>,
     },
 }
 
@@ -118,9 +118,11 @@ impl GroupCommand {
             }
             Self::Ls { target } => {
                 let map = session.map_if_any().await?;
-                let map =
-                    map.filter(|map| map.target(target).is_some()).ok_or_else(|| no_such_target(target))?;
-                Ok(list(&map, target))
+                let is_missing = |target: &&Iqn| map.as_ref().is_none_or(|map| map.target(target).is_none());
+                if let Some(target) = target.as_ref().filter(is_missing) {
+                    return Err(no_such_target(target));
+                }
+                Ok(list(map.as_deref(), target.as_ref()))
             }
         }
     }
@@ -167,22 +169,36 @@ pub(crate) async fn remove_in_batches(
 const COLUMNS: [Column; 4] =
     [("GROUP", Align::Left), ("LUNS", Align::Right), ("CREATED", Align::Left), ("HOSTS", Align::Left)];
 
-fn list(map: &LusMap, target: &Iqn) -> Reply {
-    let hosts =
-        |group: &HostGroup| map.members(target, &group.name).map(|host| host.initiator.to_string()).collect();
-    let rows = map.groups(target).map(|group| {
-        let hosts: Vec<String> = hosts(group);
-        let hosts = if hosts.is_empty() { "-".to_owned() } else { hosts.join(" ") };
-        vec![group.name.to_string(), luns(map, group).count().to_string(), group.created.to_string(), hosts]
-    });
-    let json = map.groups(target).map(|group| {
-        let hosts: Vec<String> = hosts(group);
-        let luns = luns(map, group)
-            .map(|(it, lu)| json!({"lun": it.lun, "lu": lu.name().to_string(), "read_only": it.read_only}));
-        let luns: Vec<Value> = luns.collect();
-        json!({"group": group.name, "created": group.created, "hosts": hosts, "luns": luns, "portals": group.portals})
-    });
-    Reply::data(table(&COLUMNS, rows), json.collect::<Vec<_>>())
+/// Lists the groups of one target, or those of all targets with a column for the target.
+fn list(map: Option<&LusMap>, only: Option<&Iqn>) -> Reply {
+    let (mut rows, mut json) = (Vec::new(), Vec::new());
+    if let Some(map) = map {
+        let targets = map.targets().map(|it| &it.iqn).filter(|iqn| only.is_none_or(|only| only == *iqn));
+        for group in targets.flat_map(|target| map.groups(target)) {
+            let target = &group.target;
+            let hosts = Vec::from_iter(map.members(target, &group.name).map(|it| it.initiator.to_string()));
+            let luns = luns(map, group).map(
+                |(it, lu)| json!({"lun": it.lun, "lu": lu.name().to_string(), "read_only": it.read_only}),
+            );
+            let luns: Vec<Value> = luns.collect();
+            let members = if hosts.is_empty() { "-".to_owned() } else { hosts.join(" ") };
+            let mut row =
+                vec![group.name.to_string(), luns.len().to_string(), group.created.to_string(), members];
+            row.extend(only.is_none().then(|| target.to_string()));
+            rows.push(row);
+            json.push(json!({
+                "target": target,
+                "group": group.name,
+                "created": group.created,
+                "hosts": hosts,
+                "luns": luns,
+                "portals": group.portals,
+            }));
+        }
+    }
+    let columns =
+        Vec::from_iter(COLUMNS.into_iter().chain(only.is_none().then_some(("TARGET", Align::Left))));
+    Reply::data(table(&columns, rows), json)
 }
 
 /// The LUNs of a host group, each with its LU. Skips LUNs whose LU no longer exists.
@@ -219,7 +235,7 @@ mod tests {
         let (target, group, lu) = (iqn.clone(), esx, "rbd/1".parse().unwrap());
         let request = MapGroupLun { target, group, lu, lun: None, read_only: true };
         let map = then(&map, |map, origin| group::map_lun(map, origin, &request, quarantine));
-        let reply = list(&map, &iqn);
+        let reply = list(Some(&map), Some(&iqn));
         let text = reply.plain();
         assert!(text.contains("GROUP") && text.contains("esx") && text.contains(web.as_str()), "{text}");
         let json = reply.json();

@@ -18,7 +18,7 @@ use lus_map::{
 };
 use lusd_ceph::Errno;
 
-use crate::access::auth::purge_credentials;
+use crate::access::auth::{purge_and_advise, purge_credentials};
 use crate::access::lun::quarantine_logins;
 use crate::cli::error::{Failure, Result};
 use crate::cli::output::{Reply, first_few};
@@ -86,7 +86,7 @@ impl NewName {
         let [keys, present] = [old, new].map(|host| Keys::of(secrets.as_ref(), target, host));
         if map.host(target, old).is_none() && map.host(target, new).is_some() && present.is_copy_of(&keys) {
             let reply = Reply::done(format!("host '{old}' of target '{target}' is already called '{new}'"));
-            return Ok(purge_credentials(session, &old_subject, reply).await);
+            return Ok(purge_and_advise(session, &old_subject, reply, None).await);
         }
         rename(&map, &session.store().origin())?;
         self.check_keys(target, &keys, &present)?;
@@ -111,7 +111,7 @@ impl NewName {
         let mut notes = self.advice(&changed.map, target, old, &latest);
         notes.extend(self.registrations(session, &changed.map, target, old).await);
         let reply = notes.into_iter().fold(changed.into_reply(), Reply::note);
-        Ok(purge_credentials(session, &old_subject, reply).await)
+        Ok(purge_and_advise(session, &old_subject, reply, None).await)
     }
 
     /// Refuses `--chap-name` without a CHAP secret, and a new name that has other keys than the host.
