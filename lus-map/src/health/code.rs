@@ -209,8 +209,9 @@ codes! {
     ImageMissing "LUS_IMAGE_MISSING" Warn, "1 logical unit without a readable image", "{} logical units without a readable image",
         "the image of a logical unit cannot be read", "bring the image or its pool back, or remove the logical unit: lus lu rm LU";
     ImageChanged "LUS_IMAGE_CHANGED" Warn, "1 image was changed outside of LUS", "{} images were changed outside of LUS",
-        "the image of a logical unit was renamed, trashed, recreated or demoted outside of LUS", "see lus health detail, and correct the \
-         problem before the logical unit next moves to another daemon";
+        "the image of a logical unit was renamed, trashed, migrated, removed or recreated outside of LUS, or is a non-primary mirror \
+         copy", "see lus health detail. A rename needs only the new name. Correct the other changes before the logical unit next moves \
+         to another daemon. Promote a copy only if no other site serves the disk";
     ImageOption "LUS_IMAGE_OPTION" Warn, "1 pool or image has an unsafe option", "{} pools or images have an unsafe option",
         "a pool or an image overrides a librbd option, such as rbd_cache, and the affected disks are served only until \
          their next move or failover; or a journal's settings let a failover tear a sector, and the disk stays served", "remove the override: rbd config pool remove POOL OPTION, or rbd config image remove POOL/IMAGE OPTION. For a journal, \

@@ -104,7 +104,8 @@ pub fn tearing_journal(image: &ImageSpec, level: Option<&str>) -> String {
         ),
         Some(_) => (format!("it sets {OPTION}"), command!("rbd config image remove {} {}", image, OPTION)),
         None => (
-            "its journal has objects below 128 KiB; a new journal makes a mirror start with a full copy"
+            "its journal has objects below 128 KiB; a new journal ends the image's mirroring, which deletes the other site's \
+             image, so save that if you need it, and in a pool with mode 'image' first disable mirroring"
                 .to_owned(),
             command!(
                 "rbd feature disable {} journaling && rbd feature enable {} journaling --journal-object-size 16M",

@@ -298,6 +298,11 @@ impl MirroredImage {
         }
     }
 
+    /// Whether a daemon of another site has served the image, or the one from which it was cloned, during a snapshot.
+    pub fn was_served_elsewhere(&self) -> bool {
+        self.foreign_stamp().is_some()
+    }
+
     /// Whether the image has journal-based mirroring.
     pub fn has_journal(&self) -> bool {
         self.header.features.contains(Features::JOURNALING)

@@ -66,7 +66,7 @@ pub(super) async fn inspect(session: &Session, images: &[Candidate]) -> (Vec<Mir
 /// Shows each disk's role, and the state and time of its data. For a copy, that is the data after its promotion.
 /// With `has_all_disks`, it also shows the disk groups.
 pub(super) fn listing(map: &LusMap, disks: &[MirroredDisk], has_all_disks: bool) -> Reply {
-    let (mut rows, mut list) = (Vec::new(), Vec::new());
+    let (mut rows, mut in_map, mut others) = (Vec::new(), Vec::new(), Vec::new());
     for disk in disks {
         let (is_primary, data) = match disk.image.state() {
             CopyState::Incomplete => (false, None),
@@ -86,17 +86,20 @@ pub(super) fn listing(map: &LusMap, disks: &[MirroredDisk], has_all_disks: bool)
         };
         let role = if is_primary { "primary" } else { "copy" };
         rows.push(vec![disk.name.to_string(), role.to_owned(), state.to_owned(), until]);
+        let list = if disk.lu.is_some() { &mut in_map } else { &mut others };
         list.push(json!({
             "name": disk.name.to_string(),
             "primary": is_primary,
             "data": state,
             "time": time,
             "defect": defect,
-            "in_map": disk.lu.is_some(),
         }));
     }
     let columns = ["NAME", "ROLE", "DATA", "HAS ALL WRITES UNTIL"].map(|heading| (heading, Align::Left));
     let groups = if has_all_disks { groups::recovery_points(map, disks) } else { Vec::new() };
-    let reply = Reply::data(table(&columns, rows), json!({"disks": list, "groups": groups}));
+    let reply = Reply::data(
+        table(&columns, rows),
+        json!({"disks": in_map, "other_images": others, "groups": groups}),
+    );
     groups.iter().map(ToString::to_string).fold(reply, Reply::note)
 }

@@ -1,7 +1,8 @@
 //! Finds the newest group snapshot that all members of a disk group have at this site.
 //!
 //! Each disk has its own transfers, so after the loss of a site the members have data from different moments. The catalog of
-//! group snapshots stays at the lost site, so only the names of the members' snapshots show which ones belong together.
+//! group snapshots stays at the lost site, so only the names of the members' snapshots show which ones belong together. A failed
+//! attempt whose snapshots were mirrored before their removal looks the same, unless it was repeated under its name.
 
 use std::fmt;
 
@@ -37,8 +38,9 @@ impl fmt::Display for RecoveryPoint {
         let time = self.time.map(|time| format!(" of {time}")).unwrap_or_default();
         write!(
             f,
-            "; the newest snapshot that all have is '{}'{time}; to return to it and discard all later writes, after lus map \
-             enable and before the hosts connect, run: {}",
+            "; the newest snapshot that all have is '{}'{time}; it is from one moment unless its creation failed, which only \
+             the other site has recorded; to return to it and discard all later writes, after lus map enable and before the \
+             hosts connect, run: {}",
             printable(snapshot),
             self.rollback.join(" && ")
         )
@@ -88,9 +90,17 @@ fn recovery_point(map: &LusMap, group: &DiskGroup, disks: &[MirroredDisk]) -> Op
 fn newest_common<'a>(group: &str, snapshots: &[Vec<&'a str>]) -> Option<(&'a str, &'a str)> {
     let (first, others) = snapshots.split_first()?;
     first.iter().rev().filter(|name| others.iter().all(|names| names.contains(name))).find_map(|name| {
-        let (snapshot, id) = name.strip_prefix(group)?.strip_prefix('.')?.rsplit_once('.')?;
-        (id.len() == SET_ID_DIGITS && u64::from_str_radix(id, 16).is_ok()).then_some((*name, snapshot))
+        let snapshot = group_snapshot(group, name)?;
+        // At most one of the attempts with one name has succeeded, and nothing here shows which.
+        let is_rival = |other: &&str| other != name && group_snapshot(group, other) == Some(snapshot);
+        (!snapshots.iter().flatten().any(is_rival)).then_some((*name, snapshot))
     })
+}
+
+/// Returns the name of the group snapshot to which a member's snapshot belongs.
+fn group_snapshot<'a>(group: &str, name: &'a str) -> Option<&'a str> {
+    let (snapshot, id) = name.strip_prefix(group)?.strip_prefix('.')?.rsplit_once('.')?;
+    (id.len() == SET_ID_DIGITS && u64::from_str_radix(id, 16).is_ok()).then_some(snapshot)
 }
 
 #[cfg(test)]
@@ -104,5 +114,13 @@ mod tests {
         assert_eq!(newest_common("db", &[ahead.clone(), ahead.clone()]), Some((new, "new")));
         assert_eq!(newest_common("db", &[ahead.clone(), ahead[..3].to_vec()]), Some((old, "v1.2")));
         assert_eq!(newest_common("db", &[ahead, Vec::new()]), None);
+    }
+
+    #[test]
+    fn attempt_that_was_repeated_under_its_name_does_not_count() {
+        let (old, failed, again) = ("db.old.00000000002a", "db.new.00000000002b", "db.new.00000000002c");
+        let (behind, ahead) = (vec![old, failed], vec![old, failed, again]);
+        assert_eq!(newest_common("db", &[behind, ahead.clone()]), Some((old, "old")));
+        assert_eq!(newest_common("db", &[ahead.clone(), ahead]), Some((old, "old")));
     }
 }

@@ -30,9 +30,10 @@ Run this after lus map restore, and before lus map enable. For --force, first ki
 transfer is then rolled back, so each disk is as it was at the time shown, as after a power failure. You can interrupt and \
 repeat the command, unlike rbd mirror pool promote --force.
 
-Without names, the command also promotes the other mirrored images of the disks' pools, such as a disk that is newer than the \
-backup. Those do not affect the exit code, and are only listed once the map is enabled. For each disk group, the command shows \
-the newest snapshot that all members have, and the rollback to it.
+Without names, the command also lists the other mirrored images of the disks' pools, which do not affect the exit code. Until \
+the map is enabled, it promotes those that the other site has demoted, and with --force those that LUS has served there, such as \
+a disk that is newer than the backup. To force any other image, or to confirm a risk for one, pass its name. For each disk \
+group, the command shows the newest snapshot that all members have, and the rollback to it.
 
 The column DATA says what the disk contains after the promotion:
     complete             every write, because the other site has demoted its image
@@ -82,11 +83,9 @@ impl PromoteArgs {
         }
         let (mut disks, mut unreadable) = copies::inspect(session, &images).await;
         if !self.dry_run {
-            // With an enabled map, this site is in use, and the other images may belong to a site that is too.
             let is_recovery = !map.meta().is_enabled();
-            let unnamed = copies::inspect(session, if is_recovery { &others } else { &[] }).await.0;
             if self.force {
-                await_mirror_end(disks.iter().chain(&unnamed)).await?;
+                await_mirror_end(&disks).await?;
             }
             failures.append(&mut unreadable);
             // With an enabled map, the holder may be any user of a disk, and health names it.
@@ -95,10 +94,11 @@ impl PromoteArgs {
                 notes.extend(fenced);
                 failures.extend(failed);
             }
-            failures.extend(self.promote_all(disks, is_recovery).await);
-            notes.extend(
-                self.promote_all(unnamed, is_recovery).await.into_iter().map(|failure| failure.message),
-            );
+            failures.extend(promote_all(disks, self.force, self.really.yes, is_recovery).await);
+            // With an enabled map, this site is in use, and the other images may belong to a site that is too.
+            if is_recovery {
+                notes.extend(self.promote_others(copies::inspect(session, &others).await.0).await);
+            }
             (disks, unreadable) = copies::inspect(session, &images).await;
         }
         let unmirrored = images.len() - disks.len() - unreadable.len();
@@ -106,12 +106,11 @@ impl PromoteArgs {
         notes.extend(unlisted.into_iter().map(|failure| failure.message));
         if !unnamed.is_empty() {
             notes.push(format!(
-                "the map has no disk for these images: {}; if one is a disk that is newer than the backup, promote it by \
-                 its name unless it is primary, and after lus map enable run lus lu add",
+                "the map has no disk for these images: {}; to promote one that is still a copy, pass its name; if one is a \
+                 disk that is newer than the backup, run lus lu add after lus map enable",
                 first_few(unnamed.iter().map(|disk| disk.name.to_string()))
             ));
         }
-        disks.extend(unnamed);
         failures.extend(unreadable);
         if disks.is_empty() && failures.is_empty() {
             let advice =
@@ -120,6 +119,7 @@ impl PromoteArgs {
             failures
                 .push(Failure::not_found(format!("no disk to promote has a mirrored image here{advice}")));
         }
+        disks.extend(unnamed);
         failures.sort_by(|one, other| one.message.cmp(&other.message));
         failures.dedup_by(|one, other| one.message == other.message);
         let mut reply =
@@ -188,28 +188,49 @@ impl PromoteArgs {
         Ok((images, notes))
     }
 
-    /// Returns the failures. One disk does not keep the others from being promoted.
-    async fn promote_all(&self, disks: Vec<MirroredDisk>, is_recovery: bool) -> Vec<Failure> {
-        let mut progress = Progress::new("promoting disks", disks.len());
-        let (mut running, mut failures) = (JoinSet::new(), Vec::new());
-        let mut waiting = disks.into_iter();
-        loop {
-            for disk in waiting.by_ref().take(CONCURRENCY - running.len()) {
-                running.spawn(promote(disk, self.force, self.really.yes, is_recovery));
-            }
-            let Some(ended) = running.join_next().await else { break };
-            failures.extend(ended.expect("a promotion does not panic").err());
-            progress.advance(1);
+    /// Promotes the images that the map lacks, and returns notes. They may have other users, for whom the old site may still
+    /// be the primary. So `--force` applies only to those that LUS has served, and the confirmation to none.
+    async fn promote_others(&self, images: Vec<MirroredDisk>) -> Vec<String> {
+        let (forced, mut planned): (Vec<_>, Vec<_>) =
+            images.into_iter().partition(|other| self.force && other.image.was_served_elsewhere());
+        planned.retain(|other| matches!(other.image.state(), CopyState::Copy { .. }));
+        let mut failures = promote_all(planned, false, false, true).await;
+        // The listing shows the images that were not demoted.
+        failures.retain(|failure| failure.errno != Errno::EBUSY);
+        match await_mirror_end(&forced).await {
+            Ok(()) => failures.extend(promote_all(forced, true, false, true).await),
+            Err(failure) => failures.push(failure),
         }
-        failures
+        failures.into_iter().map(|failure| failure.message).collect()
     }
 }
 
+/// Returns the failures. One disk does not keep the others from being promoted.
+async fn promote_all(
+    disks: Vec<MirroredDisk>,
+    force: bool,
+    is_confirmed: bool,
+    is_recovery: bool,
+) -> Vec<Failure> {
+    let mut progress = Progress::new("promoting disks", disks.len());
+    let (mut running, mut failures) = (JoinSet::new(), Vec::new());
+    let mut waiting = disks.into_iter();
+    loop {
+        for disk in waiting.by_ref().take(CONCURRENCY - running.len()) {
+            running.spawn(promote(disk, force, is_confirmed, is_recovery));
+        }
+        let Some(ended) = running.join_next().await else { break };
+        failures.extend(ended.expect("a promotion does not panic").err());
+        progress.advance(1);
+    }
+    failures
+}
+
 /// Waits until no rbd-mirror has one of the copies open that need a forced promotion.
-async fn await_mirror_end(disks: impl Iterator<Item = &MirroredDisk>) -> Result<()> {
+async fn await_mirror_end(disks: &[MirroredDisk]) -> Result<()> {
     let needs_force =
         |disk: &&MirroredDisk| matches!(disk.image.state(), CopyState::Copy { may_need_force: true, .. });
-    let mut watched = Vec::from_iter(disks.filter(needs_force));
+    let mut watched = Vec::from_iter(disks.iter().filter(needs_force));
     let (deadline, mut has_waited) = (Instant::now() + MIRROR_TIMEOUT, false);
     while let Some(disk) = watched.last() {
         if !disk.pool.is_watched_by_mirror(&disk.image_id).await? {
@@ -218,8 +239,8 @@ async fn await_mirror_end(disks: impl Iterator<Item = &MirroredDisk>) -> Result<
         }
         if Instant::now() >= deadline {
             let why = format!(
-                "rbd-mirror still has these images open: {}; nothing was changed; kill each rbd-mirror of this site, and keep \
-                 it stopped\n\
+                "rbd-mirror still has these images open: {}; they were not promoted; kill each rbd-mirror of this site, and \
+                 keep it stopped\n\
                  with packages: systemctl stop --no-block 'ceph-rbd-mirror@*'; systemctl kill --signal=KILL 'ceph-rbd-mirror@*'\n\
                  with cephadm: ceph orch stop rbd-mirror\n\
                  with Rook: kubectl -n rook-ceph scale --replicas=0 deploy/rook-ceph-operator; \
