@@ -106,7 +106,10 @@ pub(super) fn resyncs(map: &LusMap, resyncs: &[Resync]) -> Option<HealthCheck> {
     let mut detail = Vec::from_iter(resyncs.iter().filter_map(|resync| {
         let (name, cause) = (map.lu(&resync.lu)?.name(), printable(&resync.cause));
         let problem = match (resync.is_copy, resync.is_primary) {
-            (false, true) => format!("its copy at the other site may have wrong data after {cause}; resync it"),
+            (false, true) => format!(
+                "its copy at the other site may have wrong data after {cause}; a resync erases that copy, so save it first \
+                 if this disk was promoted as mixed; resync it"
+            ),
             (true, false) => format!("it may have wrong data, because it was copied after {cause} at the other site; resync it"),
             (true, true) => format!(
                 "it may have wrong data, because it was copied after {cause} at the other site; a resync erases the only good \
