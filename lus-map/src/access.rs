@@ -11,6 +11,7 @@
 //! A released or trashed disk counts as reachable, because its mappings apply again when it returns.
 
 mod entry;
+pub mod obsolescence;
 mod reinstate;
 mod remedy;
 mod remembered;

@@ -5,5 +5,4 @@ pub mod connectivity;
 pub mod heartbeats;
 pub mod lease;
 pub mod limits;
-pub mod obsolescence;
 pub mod watchers;

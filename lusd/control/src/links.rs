@@ -14,7 +14,7 @@ use tokio::time::Instant;
 pub trait PeerLinks: Send + Sync {
     /// Subscribes to the connectivity between the daemons.
     fn connectivity(&self) -> watch::Receiver<LinkSnapshot>;
-    /// Returns the oldest map epoch under which this daemon [may serve](lus_map::liveness::obsolescence), according to the
+    /// Returns the oldest map epoch under which this daemon [may serve](lus_map::access::obsolescence), according to the
     /// heartbeats of the other daemons.
     fn required_epoch(&self) -> Epoch;
     /// Sets whether heartbeats report that this daemon cannot reach RADOS.

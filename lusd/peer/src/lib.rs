@@ -29,9 +29,9 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use anyhow::Context;
+use lus_map::access::obsolescence::Obsolescence;
 use lus_map::liveness::connectivity::{Connectivity, Reach};
 use lus_map::liveness::limits::HEARTBEAT_INTERVAL;
-use lus_map::liveness::obsolescence::Obsolescence;
 use lus_map::peer::PeerKey;
 use lus_map::{DaemonId, Epoch, InstanceKey, LusMap};
 use parking_lot::{Mutex, MutexGuard};

@@ -11,9 +11,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use lus_map::access::obsolescence::Obsolescence;
 use lus_map::liveness::connectivity::Reach;
 use lus_map::liveness::limits::{HEARTBEAT_INTERVAL, WATCH_TIMEOUT};
-use lus_map::liveness::obsolescence::Obsolescence;
 use lus_map::{Epoch, InstanceKey};
 use lusd_control::links::PeerLinks;
 use lusd_peer::LinkSnapshot;

@@ -1,7 +1,7 @@
 //! Tells an outage of Ceph from a daemon that is cut off, while neither monitors nor OSDs respond (decision 18).
 //!
 //! Such a daemon cannot learn from Ceph that it was replaced. But only another daemon can replace it, and that daemon
-//! then has a map that makes its own [obsolete](lus_map::liveness::obsolescence).
+//! then has a map that makes its own [obsolete](lus_map::access::obsolescence).
 
 use std::time::Duration;
 

@@ -53,7 +53,8 @@ mod tests {
 
     #[test]
     fn only_changes_of_daemons_owners_or_access_make_older_maps_obsolete() {
-        let [iqn, initiator]: [Iqn; 2] = ["iqn.t", "iqn.h"].map(|name| name.parse().unwrap());
+        let [iqn, initiator]: [Iqn; 2] =
+            ["iqn.2026-11.io.lus:t", "iqn.2026-11.io.lus:h"].map(|name| name.parse().unwrap());
         let first = Arc::new(led_by(&map_of(&["a", "b"]), "a"));
         let map = then(&with_units(&first, 1), 0, |map, origin| flags::set(map, origin, Flag::NoOut));
         let map = then(&map, 0, |map, origin| target::create(map, origin, &iqn, false));
