@@ -27,7 +27,8 @@ pub enum Unprotected {
     OneTransfer,
 }
 
-/// Returns why a primary image has no dependable copy. `header` must have been read with [`STAMP_KEY`].
+/// Returns why a primary image has no dependable copy. `header` must have been read with
+/// [`STAMP_KEY`](crate::STAMP_KEY).
 pub fn unprotected(
     image_id: &str,
     header: &ImageHeader,

@@ -98,6 +98,8 @@ pub struct Driver {
     /// `None` only in a simulation that disables a rule of `judge`, whose absence this would hide.
     recovery: Option<Recovery>,
     condition: Arc<Condition>,
+    /// The start of the latest poll.
+    poll_started: Instant,
     roll: Job<(Instant, Result<NotifyProbe, StoreError>)>,
     /// Daemon instances that are considered dead because of missed heartbeats, each with the time of detection.
     dead: Vec<(Instant, Verdict)>,
@@ -144,6 +146,7 @@ impl Driver {
             suspects: Arc::default(),
             recovery: Some(Recovery::default()),
             condition: Arc::default(),
+            poll_started: Instant::now(),
             roll: None,
             dead: Vec::new(),
             renewed: None,
@@ -252,6 +255,10 @@ impl Driver {
         self.pause = false;
         self.poll_count = self.poll_count.wrapping_add(1);
         if self.poll.is_some() {
+            // A poll that a verdict has just started is not late. Discarding it would delay the failover by a second.
+            if self.poll_started.elapsed() < LEASE_POLL_INTERVAL / 2 {
+                return;
+            }
             self.overdue = true;
             debug!("timed out listing the map's watchers");
             let late: Result<LeaseSnapshot, ()> = Err(());
@@ -262,7 +269,7 @@ impl Driver {
 
     fn start_poll(&mut self) {
         let store = self.store.clone();
-        (self.overdue, self.poll_now) = (false, false);
+        (self.overdue, self.poll_now, self.poll_started) = (false, false, Instant::now());
         self.poll = Some(Box::pin(async move { (Instant::now(), store.lease_snapshot().await) }));
     }
 
