@@ -149,10 +149,13 @@ class Trial:
             code, command = qa.await_true(f"health advises `{notice.remedy}`", lambda: self._advice(notice), SETTLE_S)
         except qa.Failed as late:
             raise qa.Failed(f"{late}\n{self._gateways.health()}") from None
+        begun = time.monotonic()
         result = qa.run(shlex.split(command), env=self._cluster.env, check=False)
         if result.returncode and "--yes-i-really-mean-it" in result.stderr:
             result = qa.run([*shlex.split(command), "--yes-i-really-mean-it"], env=self._cluster.env, check=False)
         qa.require(result.returncode == 0, f"the advice fails: {_outcome(result)}\n{result.stderr}")
+        # A promotion takes a mirror snapshot.
+        self._note_snapshots(begun)
         qa.await_true(f"{code} clears after `{command}`", lambda: not self._advice(notice), SETTLE_S)
         self.notes.append(f"{code}, cleared by `{notice.remedy}`")
 
