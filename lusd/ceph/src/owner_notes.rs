@@ -1,6 +1,6 @@
 //! The notes that the owners of an LU leave in its image's header, for the next owner and for `lus`.
 //!
-//! They are omap keys that librbd does not know. Unlike image metadata, they are not copied to clones or mirrors.
+//! The notes are omap keys that librbd does not know. Unlike image metadata, they are not copied to clones or mirrors.
 
 use crate::{Errno, Image, Maintenance, Pool, ReadOp, Result, WriteOp};
 
