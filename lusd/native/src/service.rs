@@ -73,6 +73,8 @@ impl Client {
 pub struct Paths {
     /// Reads from erasure-coded pools.
     pub erasure: bool,
+    /// Whether `erasure` includes the pools with `allow_ec_optimizations`.
+    pub ec_optimizations: bool,
     /// Reads from OSDs of Ceph 21, with which the fence of native connections is untested.
     pub ceph_21: bool,
 }
@@ -170,6 +172,7 @@ pub struct Service {
     /// A copy of `switch` that the data path can read without a lock.
     enabled: AtomicBool,
     reads_erasure: AtomicBool,
+    reads_ec_optimizations: AtomicBool,
     reads_ceph_21: AtomicBool,
     pub(crate) switch: watch::Sender<bool>,
     /// `None` while there is no working monitor session.
@@ -195,6 +198,7 @@ impl Service {
         Arc::new(Self {
             enabled: AtomicBool::new(enabled),
             reads_erasure: AtomicBool::new(false),
+            reads_ec_optimizations: AtomicBool::new(false),
             reads_ceph_21: AtomicBool::new(false),
             switch: watch::Sender::new(enabled),
             view: watch::Sender::new(None),
@@ -241,12 +245,17 @@ impl Service {
     /// Returns the optional paths that are enabled. None is at first.
     #[inline]
     pub fn paths(&self) -> Paths {
-        Paths { erasure: self.reads_erasure.load(Relaxed), ceph_21: self.reads_ceph_21.load(Relaxed) }
+        Paths {
+            erasure: self.reads_erasure.load(Relaxed),
+            ec_optimizations: self.reads_ec_optimizations.load(Relaxed),
+            ceph_21: self.reads_ceph_21.load(Relaxed),
+        }
     }
 
     /// Selects the optional paths for all later reads.
     pub fn set_paths(&self, paths: Paths) {
         self.reads_erasure.store(paths.erasure, Relaxed);
+        self.reads_ec_optimizations.store(paths.ec_optimizations, Relaxed);
         self.reads_ceph_21.store(paths.ceph_21, Relaxed);
         let view = self.view.borrow().clone();
         if let Some(view) = view {
@@ -257,6 +266,9 @@ impl Service {
     /// Returns a pool if it may be read natively.
     pub(crate) fn pool<'a>(&self, map: &'a OsdMap, id: i64) -> Result<&'a Pool, Unsupported> {
         let pool = map.pool(id)?;
+        if pool.is_optimized() && !self.paths().ec_optimizations {
+            return Err(Unsupported::PoolFlag);
+        }
         if pool.is_erasure() && !self.paths().erasure { Err(Unsupported::NotReplicated) } else { Ok(pool) }
     }
 

@@ -13,6 +13,7 @@ use lusd_rados::osdmap::OsdMap;
 const USAGE: &str = "\
 usage: placement show MAP                              addresses, and the OSDs of every PG
        placement locate MAP POOL NAMESPACE NAME...     each object's hash and PG
+       placement shards MAP POOL                       each PG with the shard of its primary
        placement rule CRUSH REPLICAS INPUTS RULES REWEIGHT...
                                                        the rules below RULES for the inputs below INPUTS,
                                                        with one reweight value (0 to 65536) for each OSD
@@ -28,6 +29,7 @@ fn main() -> ExitCode {
             read(map, OsdMap::decode).map(|map| println!("{}", describe::describe(&map).join("\n")))
         }
         ["locate", map, pool, namespace, ref names @ ..] => locate(map, pool, namespace, names),
+        ["shards", map, pool] => shards(map, pool),
         ["rule", crush, replicas, inputs, rules, ref reweights @ ..] => {
             rule(crush, replicas, inputs, rules, reweights)
         }
@@ -49,6 +51,11 @@ fn locate(map: &str, pool: &str, namespace: &str, names: &[&str]) -> Outcome {
         let location = pool.locate(namespace.as_bytes(), name.as_bytes());
         println!("{:x} {}", location.hash, location.pg);
     }
+    Ok(())
+}
+
+fn shards(map: &str, pool: &str) -> Outcome {
+    println!("{}", describe::primary_shards(&read(map, OsdMap::decode)?, pool.parse()?).join(" "));
     Ok(())
 }
 

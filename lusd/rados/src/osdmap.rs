@@ -58,12 +58,18 @@ pub enum Unsupported {
     /// The pool is a cache tier or has one.
     #[error("the pool is part of a cache tier setup")]
     Tier,
-    /// The pool has the flag `eio`, `crimson` or `ec_optimizations`, or an unknown one.
+    /// The pool has the flag `eio` or `crimson`, or an unknown one.
     #[error("the pool has an unsupported flag")]
     PoolFlag,
     /// The pool's size, `pg_num` or `pgp_num` is out of range.
     #[error("the pool has an invalid size or PG count")]
     PoolGeometry,
+    /// The pool has `ec_optimizations`, and its profile has a `mapping` that moves the data shards.
+    #[error("the pool's data shards are not its first shards")]
+    ShardLayout,
+    /// The PG's `pg_temp` entry lacks one OSD for each shard, which Ceph assumes in a pool with `ec_optimizations`.
+    #[error("the PG's pg_temp entry does not have the pool's size")]
+    PgTemp,
     /// The rule is missing, is not for pools of this type and size, or has an MSR or unknown step.
     #[error("the pool's CRUSH rule is missing or unsupported")]
     Rule,

@@ -174,10 +174,10 @@ pub const OPTIONS: &[OptionSpec] = &[
     ),
     row(
         NATIVE_PATHS,
-        Kind::Choices(&["erasure", "ceph21"]),
+        Kind::Choices(&["erasure", "ec_optimizations", "ceph21"]),
         "erasure",
-        "use native reads also for erasure-coded pools (erasure), and for OSDs of Ceph 21, with which they are \
-         untested (ceph21); the admin socket can change this while the daemon runs",
+        "use native reads also for erasure-coded pools (erasure), including those with allow_ec_optimizations \
+         (ec_optimizations), and for OSDs of Ceph 21, with which they are untested (ceph21); the admin socket can change this while the daemon runs",
     ),
     row("lus_data_memory", Kind::Bytes(8 * MI, 1 << 44), "1G", "maximum I/O buffer memory of the daemon"),
     row(

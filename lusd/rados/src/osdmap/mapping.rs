@@ -16,7 +16,7 @@ pub struct Mapping {
     pub acting: OsdList,
     /// The OSD that takes requests. A `primary_temp` entry can name one that is down or outside the acting set.
     pub acting_primary: Option<OsdId>,
-    /// In an erasure-coded pool, the first position of the acting primary in the acting set. Requests must name it.
+    /// In an erasure-coded pool, the acting primary's position in the acting set. Requests must name it.
     pub primary_shard: Option<i8>,
 }
 
@@ -49,15 +49,26 @@ impl OsdMap {
 
         let mut temporary = self.pg_temp.get(&pg).cloned().unwrap_or_default();
         retain(&mut temporary, &|osd| self.is_up(osd));
-        let (primary, acting) =
-            if temporary.is_empty() { (up_primary, up.clone()) } else { (first(&temporary), temporary) };
+        let (primary, mut acting, moved) = match pool.nonprimary_shards {
+            _ if temporary.is_empty() => (up_primary, up.clone(), 0),
+            Some(_) if temporary.len() != usize::from(pool.replicas) => return Err(Unsupported::PgTemp),
+            moved => (first(&temporary), temporary, moved.unwrap_or(0).into()),
+        };
         let acting_primary = self.primary_temp.get(&pg).copied().or(primary);
-        let position = acting.iter().position(|&osd| Some(osd) == acting_primary);
+        // An OSD can hold several shards. Its primary one is the first in the order of `pg_temp`.
+        let mut position = acting.iter().position(|&osd| Some(osd) == acting_primary);
+        if moved > 0 {
+            // `pg_temp` lists shard 0, the parity shards, and then the data shards that cannot be the primary.
+            let others = &mut acting[1..];
+            others.rotate_right(moved);
+            position =
+                position.map(|index| if index == 0 { 0 } else { 1 + (index - 1 + moved) % others.len() });
+        }
         let primary_shard = position.filter(|_| pool.is_erasure()).and_then(|index| index.try_into().ok());
         Ok(Mapping { up, up_primary, acting, acting_primary, primary_shard })
     }
 
-    /// Whether an OSD that has the map `newer` drops a request for `pg` that was sent with this map.
+    /// Whether an OSD that has the map `newer` may drop a request for `pg` that was sent with this map.
     pub fn drops_requests(&self, newer: &Self, pg: PgId) -> bool {
         let (Ok(old), Ok(new)) = (self.pool(pg.pool), newer.pool(pg.pool)) else { return true };
         old.drops_requests(new, pg.seed) || self.mapping(pg) != newer.mapping(pg)

@@ -7,8 +7,10 @@ use crate::crush::hash::{hash_bytes, hash2};
 use crate::encoding::{DecodeError, Decoder};
 use crate::pg::PgId;
 
-/// The encodings of Ceph 16 to 20. They differ only behind the fields that are read here.
+/// The encodings of Ceph 16 to 20. They differ only in their last fields.
 const VERSIONS: RangeInclusive<u8> = 29..=32;
+/// Ceph 20 added `nonprimary_shards`.
+const NONPRIMARY_SHARDS_VERSION: u8 = 32;
 
 const TYPE_REPLICATED: u8 = 1;
 const TYPE_ERASURE: u8 = 3;
@@ -16,13 +18,14 @@ const HASH_RJENKINS: u8 = 2;
 
 const FLAG_HASHPSPOOL: u64 = 1 << 0;
 const FLAG_BULK: u64 = 1 << 17;
+/// `allow_ec_optimizations`: some shards cannot be the primary, and `pg_temp` lists them last.
+const FLAG_EC_OPTIMIZATIONS: u64 = 1 << 19;
 /// Ceph 21: a client may spread a read over several OSDs. The primary still serves whole reads.
 const FLAG_CLIENT_SPLIT_READS: u64 = 1 << 20;
 /// Ceph 21: the pool's objects can have an omap.
 const FLAG_OMAP: u64 = 1 << 21;
 /// Bits 0 to 15 concern fullness, scrubbing, overwrites, snapshots and protection from changes. Bit 16 (`eio`) tells clients to
-/// fail all I/O, and a pool with bit 18 (`crimson`) has OSDs that fence differently. With bit 19
-/// (`ec_optimizations`), some shards cannot be the primary, and `pg_temp` has another order.
+/// fail all I/O, and a pool with bit 18 (`crimson`) has OSDs that fence differently.
 const SUPPORTED_FLAGS: u64 = 0xffff | FLAG_BULK | FLAG_CLIENT_SPLIT_READS | FLAG_OMAP;
 
 /// Separates the namespace from the name in the hash's input.
@@ -33,6 +36,8 @@ const NAMESPACE_SEPARATOR: u8 = 0x1f;
 pub struct Pool {
     id: i64,
     is_erasure: bool,
+    /// With `ec_optimizations`, how many shards cannot be the primary. They are the data shards that follow shard 0.
+    pub(super) nonprimary_shards: Option<u8>,
     pub(super) replicas: u8,
     pub(super) rule: u8,
     pg_count: u32,
@@ -66,6 +71,11 @@ impl Pool {
         self.is_erasure
     }
 
+    /// Whether the pool is erasure-coded and has `allow_ec_optimizations`.
+    pub fn is_optimized(&self) -> bool {
+        self.nonprimary_shards.is_some()
+    }
+
     /// Finds the PG of an object that has no locator key. The default namespace is empty.
     pub fn locate(&self, namespace: &[u8], name: &[u8]) -> Location {
         let hash = match namespace {
@@ -75,11 +85,11 @@ impl Pool {
         Location { hash, pg: PgId { pool: self.id, seed: stable_modulo(hash, self.pg_count) } }
     }
 
-    /// Whether the change from this pool to `newer` makes OSDs drop their requests for a PG, even if the PG stays in place.
+    /// Whether the change from this pool to `newer` makes librados resend its requests for a PG that stays in place.
     pub(super) fn drops_requests(&self, newer: &Self, seed: u32) -> bool {
         let state = |pool: &Self| {
             let shares = [pool.pg_count, pool.pending_count].map(|count| hash_modulus(seed, count));
-            (shares, pool.replicas, pool.min_replicas, pool.resend_epoch)
+            (shares, pool.replicas, pool.min_replicas, pool.resend_epoch, pool.nonprimary_shards)
         };
         state(self) != state(newer)
     }
@@ -114,6 +124,11 @@ impl Pool {
         let (tier_of, cache_mode, read_tier, write_tier) =
             (body.i64()?, body.u8()?, body.i64()?, body.i64()?);
         let (pending_count, resend_epoch) = decode_resend_fields(&mut body)?;
+        let is_optimized = flags & FLAG_EC_OPTIMIZATIONS != 0
+            && kind == TYPE_ERASURE
+            && version >= NONPRIMARY_SHARDS_VERSION;
+        let nonprimary = if is_optimized { decode_nonprimary_shards(&mut body)? } else { 0 };
+        let nonprimary_count = nonprimary.count_ones() as u8;
 
         let pool = if ![TYPE_REPLICATED, TYPE_ERASURE].contains(&kind) {
             Err(Unsupported::NotReplicated)
@@ -121,7 +136,7 @@ impl Pool {
             Err(Unsupported::NameHash)
         } else if !tiers.is_empty() || cache_mode != 0 || [tier_of, read_tier, write_tier] != [-1; 3] {
             Err(Unsupported::Tier)
-        } else if flags & !SUPPORTED_FLAGS != 0 {
+        } else if flags & !SUPPORTED_FLAGS != if is_optimized { FLAG_EC_OPTIMIZATIONS } else { 0 } {
             Err(Unsupported::PoolFlag)
         } else if replicas == 0
             || !(1..=pg_count).contains(&placement_count)
@@ -129,10 +144,15 @@ impl Pool {
             || i32::try_from(pg_count).is_err()
         {
             Err(Unsupported::PoolGeometry)
+        } else if (nonprimary >> 1).trailing_ones() != nonprimary_count.into() || nonprimary_count >= replicas
+        {
+            // Ceph's own computation of the primary's shard assumes this layout.
+            Err(Unsupported::ShardLayout)
         } else {
             Ok(Self {
                 id,
                 is_erasure: kind == TYPE_ERASURE,
+                nonprimary_shards: is_optimized.then_some(nonprimary_count),
                 replicas,
                 rule,
                 pg_count,
@@ -165,6 +185,30 @@ fn decode_resend_fields(body: &mut Decoder<'_>) -> Result<(u32, u32), DecodeErro
     Ok((pending_count, resend_epoch))
 }
 
+/// Returns the bit set `nonprimary_shards` from the fields that follow `last_force_op_resend`.
+fn decode_nonprimary_shards(body: &mut Decoder<'_>) -> Result<u128, DecodeError> {
+    let (_autoscale_mode, _last_merge) = (body.u8()?, body.versioned("PG merge", u8::MAX)?);
+    let is_stretched = body.bool()?;
+    if is_stretched {
+        body.take(4 * 4)?;
+    }
+    let (low, high) = (decode_varint(body)?, decode_varint(body)?);
+    Ok(u128::from(high) << 64 | u128::from(low))
+}
+
+/// Reads a number in groups of seven bits, the lowest first (`denc_varint`).
+fn decode_varint(input: &mut Decoder<'_>) -> Result<u64, DecodeError> {
+    let mut value = 0;
+    for shift in (0..u64::BITS).step_by(7) {
+        let byte = input.u8()?;
+        value |= u64::from(byte & 0x7f) << shift;
+        if byte < 0x80 {
+            return Ok(value);
+        }
+    }
+    Err(DecodeError::Invalid("length of a varint"))
+}
+
 /// Returns the modulus by which the hashes of a PG's objects equal its seed. It changes when the PG splits or merges.
 fn hash_modulus(seed: u32, count: u32) -> Option<u32> {
     let span = count.next_power_of_two();
@@ -186,6 +230,7 @@ mod tests {
         Pool {
             id: 1,
             is_erasure: false,
+            nonprimary_shards: None,
             replicas: 3,
             rule: 0,
             pg_count,

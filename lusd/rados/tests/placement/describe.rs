@@ -1,6 +1,6 @@
 //! Describes an OSD map as text, for comparison with the text that `qa/checks/placement` derives from Ceph's tools.
 
-use lusd_rados::osdmap::OsdMap;
+use lusd_rados::osdmap::{OsdMap, Pool};
 use lusd_rados::pg::{OsdId, PgId};
 
 /// Describes `map` as lines of text: its epoch, fsid, whether reads are paused, OSD addresses, and each PG's OSDs.
@@ -36,6 +36,12 @@ fn describe_pg(map: &OsdMap, pg: PgId) -> String {
         }
         Err(why) => format!("{pg} unsupported {why:?}"),
     }
+}
+
+/// Names the PGs of a pool as their primary OSDs do, with the shard.
+pub(crate) fn primary_shards(map: &OsdMap, pool: i64) -> Vec<String> {
+    let pgs = (0..map.pool(pool).map_or(0, Pool::pg_count)).map(|seed| PgId { pool, seed });
+    pgs.filter_map(|pg| Some(format!("{pg}s{}", map.mapping(pg).ok()?.primary_shard?))).collect()
 }
 
 /// Formats a list of OSDs as Ceph does.
