@@ -45,6 +45,9 @@ class Pool:
     kind: int = REPLICATED
     name_hash: int = HASH_RJENKINS
     tier_of: int = -1
+    # A bit for each shard that cannot be the primary. None selects the encoding before Ceph 20.
+    nonprimary_shards: int | None = None
+    is_stretched: bool = False
 
 
 @dataclasses.dataclass
@@ -103,10 +106,15 @@ def _addresses(addresses: list[Address]) -> bytes:
     return b"\2" + _list(map(_address, addresses))
 
 
+def _varint(value: int) -> bytes:
+    return bytes([value]) if value < 0x80 else bytes([value & 0x7F | 0x80]) + _varint(value >> 7)
+
+
 def _pool(pool: Pool) -> bytes:
-    """Version 29 of pg_pool_t. The runs of zeros are numbers and empty lists that do not affect placement."""
+    """Version 29 or 32 of pg_pool_t. The runs of zeros are numbers and empty lists that do not affect placement."""
+    stretch = struct.pack("<B4I", 1, 2, 2, 1, 2**31 - 1) if pool.is_stretched else b"\0"
     return _versioned(
-        29,
+        29 if pool.nonprimary_shards is None else 32,
         5,
         struct.pack("<4B2I40x", pool.kind, pool.size, pool.rule, pool.name_hash, pool.pg_num, pool.pgp_num),
         struct.pack("<Q4xB20x", pool.flags, 1),  # With min_size.
@@ -116,6 +124,7 @@ def _pool(pool: Pool) -> bytes:
         _versioned(2, 1, _list([])),  # Options.
         struct.pack("<16x3I13x", pool.pg_num, pool.pgp_num, pool.pg_num),
         _versioned(1, 1, _pg((0, 0)), bytes(36)),  # The last merge.
+        b"" if pool.nonprimary_shards is None else stretch + _varint(pool.nonprimary_shards) + _varint(0),
     )
 
 

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from typing import TypeVar
 
 import qa
+from ceph_release import TENTACLE
 from placement import map_encoding, programs, random_crush
 from placement.map_encoding import ERASURE, EXISTS, HASH_LINUX, LEGACY, MSGR2, ONE, UP, Address, Map, Osd, PgId, Pool
 
@@ -31,6 +32,7 @@ PROPERTIES = (
     *("result: up differs from raw", "result: acting differs from up", "result: fewer OSDs than replicas", "result: no primary"),
     *("result: shard without an OSD", "result: primary is not shard 0"),
 )
+OPTIMIZED_PROPERTIES = ("optimized pool", "stretched optimized pool", "result: pg_temp reordered", "result: primary follows a running data shard")
 
 
 class RandomMap:
@@ -60,6 +62,12 @@ class RandomMap:
         def osd_list() -> list[int]:
             return rng.sample([*range(len(self.osds) + 1), NO_OSD], min(rng.randint(1, 4), len(self.osds)))
 
+        # In an optimized pool, Ceph relies on an entry for each shard.
+        pg_temp = self._table("pg_temp", osd_list)
+        for pg in pg_temp:
+            if self.pools[pg[0]].nonprimary_shards is not None:
+                pg_temp[pg] = [NO_OSD if rng.random() < 0.2 else any_osd_or_unknown() for _ in range(self.pools[pg[0]].size)]
+
         return Map(
             fsid=rng.randbytes(16),
             epoch=rng.randrange(1, 1 << 31),
@@ -67,7 +75,7 @@ class RandomMap:
             osds=self.osds,
             pools=self.pools,
             crush=crush,
-            pg_temp=self._table("pg_temp", osd_list),
+            pg_temp=pg_temp,
             primary_temp=self._table("primary_temp", any_osd),
             upmap=self._table("pg_upmap", osd_list),
             upmap_items=self._table("pg_upmap_items", lambda: [(any_osd_or_unknown(), any_osd_or_unknown()) for _ in range(rng.randint(1, 6))]),
@@ -82,7 +90,7 @@ class RandomMap:
 
     def _table(self, name: str, value: Callable[[], T]) -> dict[PgId, T]:
         share = self._rng.choice([0, 0.1, 0.4])
-        pools = {number: pool for number, pool in self.pools.items() if not pool.flags & EC_OPTIMIZATIONS}
+        pools = {number: pool for number, pool in self.pools.items() if not pool.flags & EC_OPTIMIZATIONS or pool.nonprimary_shards is not None}
         return {(number, seed): value() for number, pool in pools.items() for seed in range(pool.pg_num) if self._maybe(share, name)}
 
     def _pool(self, number: int) -> Pool:
@@ -103,6 +111,9 @@ class RandomMap:
             pool.tier_of, reason = 0, "Tier"
         elif self._maybe(0.04, "unsupported pool flag"):
             pool.flags, reason = flags | rng.choice([EIO, CRIMSON, EC_OPTIMIZATIONS, 1 << 40]), "PoolFlag"
+        elif pool.kind == ERASURE and self._release >= TENTACLE and self._maybe(0.6, "optimized pool"):
+            pool.flags, pool.nonprimary_shards = flags | EC_OPTIMIZATIONS, (1 << rng.randint(1, max(1, pool.size - 1))) - 2
+            pool.is_stretched = self._maybe(0.2, "stretched optimized pool")
         self.unsupported[number] = reason
         shapes = {
             "pg_num no power of two": pg_num.bit_count() > 1,
@@ -128,7 +139,7 @@ class Comparison:
     def __init__(self, tools: programs.CephTools, example: pathlib.Path, folder: pathlib.Path) -> None:
         self._tools, self._example = tools, example
         self._text, self._crush, self._map = (folder / name for name in ("crush.txt", "crush", "osdmap"))
-        newer = {"pg_upmap_primaries": REEF, "MSR rule": random_crush.SQUID}
+        newer = {"pg_upmap_primaries": REEF, "MSR rule": random_crush.SQUID, **dict.fromkeys(OPTIMIZED_PROPERTIES, TENTACLE)}
         self.counts = dict.fromkeys((*PROPERTIES, *(name for name, release in newer.items() if tools.release >= release)), 0)
         self.totals: collections.Counter[str] = collections.Counter()
 
@@ -179,6 +190,11 @@ class Comparison:
                 "shard without an OSD": str(NO_OSD) in pg.acting,
                 "primary is not shard 0": made.pools[pg.pool].kind == ERASURE and pg.acting_primary in pg.acting.strip("[]").split(",")[1:],
             }
+            if made.pools[pg.pool].nonprimary_shards and (entry := osdmap.pg_temp.get((pg.pool, int(pg.seed, 16)))):
+                acting, primary = [int(osd) for osd in pg.acting.strip("[]").split(",")], int(pg.acting_primary)
+                results["pg_temp reordered"] = any(osd not in (stored, NO_OSD) for osd, stored in zip(acting, entry, strict=True))
+                results["primary follows a running data shard"] = acting[0] == NO_OSD and acting[1] not in (NO_OSD, primary) and primary in acting
+                self.totals["reordered pg_temp entries"] += results["pg_temp reordered"]
             made.properties.update(f"result: {name}" for name, applies in results.items() if applies)
         if pgs:
             self._compare_object(rng, made, rng.choice(pgs).pool)

@@ -182,16 +182,47 @@ def _locations(monitor: Monitor) -> list[tuple[str, str, str]]:
     return [(*names, f"{answer['raw_pgid'].partition('.')[2]} {answer['pgid']}") for names, answer in zip(OBJECTS, answers, strict=True)]
 
 
-def _store(folder: pathlib.Path, version: str, maps: list[pathlib.Path], descriptions: list[list[str]], locations: list[tuple[str, str, str]]) -> None:
-    """Writes the files that lusd/rados/tests/placement/stored.rs reads."""
-    folder.mkdir(parents=True, exist_ok=True)
-    (folder / "maps").write_bytes(b"".join(struct.pack("<I", path.stat().st_size) + path.read_bytes() for path in maps))
-    epochs = []
-    for before, after in zip([[], *descriptions], descriptions, strict=False):
-        epochs.append("".join([*(f"-{line}\n" for line in before if line not in after), *(f"+{line}\n" for line in after if line not in before)]))
-    (folder / "epochs.txt").write_text("\n".join(epochs))
-    (folder / "objects.txt").write_text("".join("\t".join(location) + "\n" for location in locations))
-    qa.say(f"stored the maps of Ceph {version} in {folder}")
+class History:
+    """Every epoch of a cluster, with Ceph's own results."""
+
+    def __init__(self, monitor: Monitor, folder: pathlib.Path) -> None:
+        self._tools, self._folder = programs.CephTools(), folder
+        self._locations = _locations(monitor)
+        self._epochs = range(1, monitor.json("osd dump")["epoch"] + 1)
+        self._increments: dict[int, pathlib.Path] = {}
+        self.dumps: list[Dump] = [monitor.json("osd dump", epoch=epoch) for epoch in self._epochs]
+        self.full = {epoch: folder / f"full.{epoch}" for epoch in self._epochs}
+        for epoch, path in self.full.items():
+            path.write_bytes(monitor.raw("osd getmap", epoch=epoch))
+        qa.say(f"comparing {len(self._epochs)} epochs of Ceph {self._tools.version}")
+        self.placements = [programs.Pg.all_in(self._tools.run("osdmaptool", path, "--test-map-pgs-dump-all")) for path in self.full.values()]
+        self._descriptions = list(map(_expected, self.dumps, self.placements))
+
+    def add_increments(self, cluster: clusters.Cluster) -> None:
+        """Stops the cluster."""
+        self._increments = _increments(cluster, self._folder, self._epochs[1:])
+
+    def compare(self, example: pathlib.Path, pool: int) -> None:
+        """`pool` is the ID of POOL."""
+        steps = (path for epoch, increment in self._increments.items() for path in (increment, self.full[epoch]))
+        qa.say(qa.run([example, "replay", self.full[1], *steps]).stdout.strip())
+        for description, path in zip(self._descriptions, self.full.values(), strict=True):
+            programs.require_equal(str(path), description, example, "show", path)
+        last = self.full[self._epochs[-1]]
+        for namespace, name, location in self._locations:
+            programs.require_equal(f"object {name!r} in namespace {namespace!r}", [location], example, "locate", last, pool, namespace, name)
+
+    def store(self, folder: pathlib.Path) -> None:
+        """Writes the files that lusd/rados/tests/placement/stored.rs reads."""
+        folder.mkdir(parents=True, exist_ok=True)
+        maps = [self.full[1], *self._increments.values(), self.full[self._epochs[-1]]]
+        (folder / "maps").write_bytes(b"".join(struct.pack("<I", path.stat().st_size) + path.read_bytes() for path in maps))
+        epochs = []
+        for before, after in zip([[], *self._descriptions], self._descriptions, strict=False):
+            epochs.append("".join([*(f"-{line}\n" for line in before if line not in after), *(f"+{line}\n" for line in after if line not in before)]))
+        (folder / "epochs.txt").write_text("\n".join(epochs))
+        (folder / "objects.txt").write_text("".join("\t".join(location) + "\n" for location in self._locations))
+        qa.say(f"stored the maps of Ceph {self._tools.version} in {folder}")
 
 
 def run(example: pathlib.Path, store: pathlib.Path | None) -> None:
@@ -217,22 +248,10 @@ def run(example: pathlib.Path, store: pathlib.Path | None) -> None:
             for name, change in changes.items():
                 qa.say(f"changing {name}")
                 change()
-            locations = _locations(monitor)
-            epochs = range(1, monitor.json("osd dump")["epoch"] + 1)
-            dumps = [monitor.json("osd dump", epoch=epoch) for epoch in epochs]
-            full = {epoch: folder / f"full.{epoch}" for epoch in epochs}
-            for epoch, path in full.items():
-                path.write_bytes(monitor.raw("osd getmap", epoch=epoch))
-        qa.say(f"comparing {len(epochs)} epochs of Ceph {tools.version}")
-        increments = _increments(cluster, folder, epochs[1:])
+            history = History(monitor, folder)
+        history.add_increments(cluster)
 
-    _require_coverage(dumps, tools.release)
-    qa.say(qa.run([example, "replay", full[1], *(path for epoch in increments for path in (increments[epoch], full[epoch]))]).stdout.strip())
-    descriptions = []
-    for dump, path in zip(dumps, full.values(), strict=True):
-        descriptions.append(_expected(dump, programs.Pg.all_in(tools.run("osdmaptool", path, "--test-map-pgs-dump-all"))))
-        programs.require_equal(str(path), descriptions[-1], example, "show", path)
-    for namespace, name, location in locations:
-        programs.require_equal(f"object {name!r} in namespace {namespace!r}", [location], example, "locate", full[epochs[-1]], pool, namespace, name)
+    _require_coverage(history.dumps, tools.release)
+    history.compare(example, pool)
     if store:
-        _store(store, tools.version, [full[1], *increments.values(), full[epochs[-1]]], descriptions, locations)
+        history.store(store)
