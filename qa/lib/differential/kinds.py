@@ -71,7 +71,7 @@ def pools_of(kinds: list[Kind]) -> list[str]:
     return sorted({POOLS[1], *(kind.data_pool for kind in kinds if kind.data_pool)})
 
 
-async def prepare_pools(site: Site, kinds: list[Kind]) -> None:
+async def prepare_pools(site: Site, kinds: list[Kind], is_optimized: bool) -> None:
     if any(kind.has_namespace for kind in kinds):
         for pool in POOLS:
             await site.run(f"rbd namespace create {pool}/{NAMESPACE}")
@@ -83,6 +83,8 @@ async def prepare_pools(site: Site, kinds: list[Kind]) -> None:
         await site.run("ceph osd erasure-code-profile set two-one k=2 m=1 crush-failure-domain=osd")
         for words in (f"create {CODED} 8 8 erasure two-one", f"set {CODED} allow_ec_overwrites true", f"application enable {CODED} rbd"):
             await site.run(f"ceph osd pool {words}")
+        if is_optimized:
+            await site.run(f"ceph osd pool set {CODED} allow_ec_optimizations true")
 
 
 async def create_image(site: Site, kind: Kind, name: str) -> tuple[str, bytes]:
