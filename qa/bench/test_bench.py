@@ -48,9 +48,9 @@ class Rows(unittest.TestCase):
         wanted = [f"{b}-4k-{op}-qd{d}" for b in ("null", "ram", "rbd") for op in ("randread", "randwrite") for d in (1, 32)]
         wanted += [f"{b}-256k-{op}-qd8" for b in ("null", "ram", "rbd") for op in ("read", "write")] + ["null-4k-randread-qd16-s4", "rbd-4k-randrw-qd32"]
         wanted += ["rbd-4k-randrw-qd32-r1000", "rbd-4k-randrw-qd32-p50", "rbd-4k-randrw-qd32-p80", "rbd-clone-4k-randread-qd32", "rbd-ec-4k-randread-qd32", "rbd-ec-256k-read-qd8"]
-        wanted += ["rbd-4k-randrw-qd16", "rbd-4k-randwrite-qd1-busy", *(f"rbd-{kib}k-write-qd128" for kib in (512, 1024, 4096))]
+        wanted += ["rbd-ec-opt-4k-randread-qd32", "rbd-4k-randrw-qd16", "rbd-4k-randwrite-qd1-busy", *(f"rbd-{kib}k-write-qd128" for kib in (512, 1024, 4096))]
         self.assertEqual(sorted(names), sorted(wanted))
-        self.assertEqual(len(names), 31)
+        self.assertEqual(len(names), 32)
 
     def test_every_name_comes_back(self):
         for row in rows.ROWS:

@@ -58,7 +58,7 @@ GOALS = (
     Goal("rbd-4k-randwrite-qd1", "ratio", "lusd/tgt", False, 1.1),
     Goal("rbd-4k-randwrite-qd1", "cpu", "lusd/tgt", True, 0.85),
     Goal("rbd-4k-randwrite-qd32", "ratio", "lusd/tgt", False, 1.4),
-    *(Goal(row, "cpu", "lusd/lusd-librbd", True, 0.5) for row in ("rbd-clone-4k-randread-qd32", "rbd-ec-4k-randread-qd32")),
+    *(Goal(row, "cpu", "lusd/lusd-librbd", True, 0.5) for row in ("rbd-clone-4k-randread-qd32", "rbd-ec-4k-randread-qd32", "rbd-ec-opt-4k-randread-qd32")),
     Goal("rbd-ec-256k-read-qd8", "cpu", "lusd/lusd-librbd", True, 0.65),
     *(Goal(row, "ratio", "lusd/spdk", False, 1.0) for row in ("null-4k-randread-qd32", "null-4k-randwrite-qd32")),
     # Native reads must not slow writes down. The bound leaves 5 % for noise.

@@ -1,10 +1,11 @@
-"""The OSDs of the benchmark's cluster: their processes, restarts, and the erasure-coded pool."""
+"""The OSDs of the benchmark's cluster: their processes, restarts, and the erasure-coded pools."""
 
 import sys
 from collections.abc import Sequence
 
 import clusters
 import qa
+from bench.rows import OPTIMIZED_EC
 
 sys.path.insert(0, str(qa.ROOT / "tools" / "lib"))
 import asok
@@ -13,7 +14,7 @@ import procs
 
 # An OSD that tunes its cache holds all images of a run with this much. Debian 12's does not, and keeps 64 MiB of data.
 MEMORY = 4 << 30
-EC_POOL = "qa-bench-ec"
+EC_POOLS = {"rbd-ec": "qa-bench-ec", OPTIMIZED_EC: "qa-bench-ec-opt"}
 EC_OSDS = 3  # two data chunks and one parity chunk
 _WAIT_S = 180
 
@@ -51,22 +52,26 @@ def restart(cluster: clusters.Cluster, flags: Sequence[str]) -> None:
     qa.await_true("the OSDs are up", are_up, _WAIT_S, pause=0.2)
 
 
-def add_ec_pool(cluster: clusters.Cluster) -> None:
-    """Creates the erasure-coded pool, adding OSDs if necessary, and gives the daemons access to it."""
+def add_ec_pool(cluster: clusters.Cluster, backend: str) -> None:
+    """Creates the backend's erasure-coded pool unless it exists, adding OSDs if necessary, and gives the daemons access to it."""
+    pool = EC_POOLS[backend]
+    if pool in cluster.ceph("osd", "pool", "ls"):
+        return
     if len(names(cluster)) < EC_OSDS:
         qa.say(f"growing the cluster to {EC_OSDS} OSDs")
         cluster.vstart("up", "--no-build", "--osds", EC_OSDS)
         raise_memory_target(cluster)
     for command in (
-        f"erasure-code-profile set {EC_POOL} k=2 m=1 crush-failure-domain=osd",
-        f"pool create {EC_POOL} 32 32 erasure {EC_POOL}",
-        f"pool set {EC_POOL} allow_ec_overwrites true",
-        f"pool application enable {EC_POOL} rbd",
+        f"erasure-code-profile set {pool} k=2 m=1 crush-failure-domain=osd",
+        f"pool create {pool} 32 32 erasure {pool}",
+        f"pool set {pool} allow_ec_overwrites true",
+        *([f"pool set {pool} allow_ec_optimizations true"] if backend == OPTIMIZED_EC else []),
+        f"pool application enable {pool} rbd",
     ):
         qa.run(["ceph", "osd", *command.split()], env=cluster.env)
     for daemon in cluster.daemons():
         daemon.stop()
-        cluster.lus("daemon", "auth", daemon.id, "--pool", EC_POOL, "-o", cluster.dir / daemon.name / "keyring")
+        cluster.lus("daemon", "auth", daemon.id, "--pool", pool, "-o", cluster.dir / daemon.name / "keyring")
         daemon.start()
 
     def is_clean() -> bool:

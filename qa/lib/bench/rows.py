@@ -4,7 +4,9 @@ import dataclasses
 import fnmatch
 import re
 
-RBD_BACKENDS = ("rbd", "rbd-clone", "rbd-ec")  # rbd-ec runs last, because it may add OSDs
+OPTIMIZED_EC = "rbd-ec-opt"  # the pool has allow_ec_optimizations
+EC_BACKENDS = ("rbd-ec", OPTIMIZED_EC)
+RBD_BACKENDS = ("rbd", "rbd-clone", *EC_BACKENDS)  # erasure coding runs last, because it may add OSDs
 BACKENDS = ("null", "ram", *RBD_BACKENDS)
 OPS = ("randread", "randwrite", "randrw", "read", "write")
 MIXED_READ_PERCENT = 70  # of a randrw row
@@ -111,6 +113,7 @@ def _table():
     yield Row("rbd-clone", 4 << 10, "randread", 32)
     yield Row("rbd-ec", 4 << 10, "randread", 32)
     yield Row("rbd-ec", 256 << 10, "read", 8)
+    yield Row(OPTIMIZED_EC, 4 << 10, "randread", 32)
 
 
 ROWS = tuple(_table())

@@ -289,7 +289,7 @@ class Bench:
         chain = [image, f"{image}-parent"] if backend == "rbd-clone" else [image]
         for leftover in chain:
             self._remove(leftover)
-        self.cluster.rbd("create", chain[-1], "--size", f"{SIZE >> 20}M", "--object-size", f"{(object_size or self.object_size) >> 10}K", *(["--data-pool", osds.EC_POOL] if backend == "rbd-ec" else []))
+        self.cluster.rbd("create", chain[-1], "--size", f"{SIZE >> 20}M", "--object-size", f"{(object_size or self.object_size) >> 10}K", *(["--data-pool", osds.EC_POOLS[backend]] if backend in osds.EC_POOLS else []))
         try:
             self._pass("write", chain[-1])
             if backend == "rbd-clone":
