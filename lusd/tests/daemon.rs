@@ -6,7 +6,7 @@ mod support;
 use std::time::Duration;
 
 use lus_map::change::lu::move_to;
-use lus_map::{DaemonId, Epoch, LuState};
+use lus_map::{DaemonId, Epoch, Lu, LuState};
 use lusd_ceph::{Image, OpenMode, WriteOp};
 use rustix::process::Signal;
 use support::{Daemon, Fixture, ceph, served_by, until};
@@ -342,6 +342,34 @@ async fn image_refresh_finds_a_resize_made_without_notify_and_sends_no_notify_fo
     assert_ne!(image.geometry().size, GROWN);
     image.refresh().await.unwrap();
     until("the image has the new size", || image.geometry().size == GROWN).await;
+    image.close().await.unwrap();
+    fixture.remove(&["x"]).await;
+}
+
+/// A standby daemon opens an image long before it takes the lock, with which librbd opens the journal.
+#[tokio::test(flavor = "multi_thread")]
+async fn image_refresh_finds_a_journal_that_was_enabled_after_the_open() {
+    let fixture = Fixture::new().await;
+    let id = fixture.image("x").await;
+    let map = fixture.store.latest().await.unwrap();
+    let (client, lu) =
+        (lusd_control::rados::librbd::client(fixture.cluster.clone()).unwrap(), map.lu(&id).unwrap());
+    let image = client.open(lu).await.unwrap().unwrap().image;
+    image.refresh().await.unwrap();
+    assert_eq!(image.geometry().journal_entry_bytes, None);
+
+    let name = format!("rbd/{}", fixture.image_name("x"));
+    let rbd =
+        |words: &[&str]| assert!(std::process::Command::new("rbd").args(words).status().unwrap().success());
+    rbd(&["feature", "enable", &name, "journaling"]);
+    image.refresh().await.unwrap();
+    assert_eq!(image.geometry().journal_entry_bytes, Some(64 << 10));
+
+    rbd(&["config", "image", "set", &name, "rbd_journal_max_payload_bytes", "8236"]);
+    image.refresh().await.unwrap();
+    assert_eq!(image.geometry().journal_entry_bytes, Some(8192));
+    let unopened = client.read_geometry(&std::sync::Arc::new(Lu::clone(lu))).await.unwrap();
+    assert_eq!(unopened.journal_entry_bytes, Some(8192));
     image.close().await.unwrap();
     fixture.remove(&["x"]).await;
 }

@@ -99,10 +99,13 @@ impl ImageOptions {
         values.any(|(value, _)| number(value) != Some(0))
     }
 
-    /// The limit on the size of a journal's entries in bytes, which is 0 for none, and the level that sets it.
-    pub(crate) fn journal_payload(&self) -> Option<(u64, &'static str)> {
-        let (value, level) = self.0.get(JOURNAL_PAYLOAD.0)?;
-        Some((scaled(value, 1024)?, level))
+    /// The limit on the size of the journal entries that a client for image I/O writes, in bytes, and the level that sets it.
+    /// 0 means no limit. librbd ignores an override that is not a number.
+    pub(crate) fn journal_payload(&self) -> (u64, &'static str) {
+        let (name, ours) = JOURNAL_PAYLOAD;
+        let set = self.0.get(name).filter(|(_, level)| *level != "client");
+        set.and_then(|(value, level)| Some((scaled(value, 1024)?, *level)))
+            .unwrap_or_else(|| (number(&ours.to_string_lossy()).expect("the constant is a number"), "client"))
     }
 
     /// Checks that an image with these options can be written safely.

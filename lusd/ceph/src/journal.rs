@@ -32,31 +32,67 @@ pub enum TearingJournal {
 }
 
 impl TearingJournal {
-    fn of(object_bytes: u64, (payload, level): (u64, &'static str), write_bytes_max: u64) -> Option<Self> {
-        let room = object_bytes.saturating_sub(ENTRY_FRAME_BYTES);
-        let entry = if payload == 0 { room } else { payload.min(room) };
-        let data = entry.saturating_sub(EVENT_HEADER_BYTES);
-        let is_safe = data >= write_bytes_max || (data > 0 && data.is_multiple_of(SECTOR_BYTES));
+    fn of(entry_bytes: u64, level: &'static str, write_bytes_max: u64) -> Option<Self> {
+        let is_safe =
+            entry_bytes >= write_bytes_max || (entry_bytes > 0 && entry_bytes.is_multiple_of(SECTOR_BYTES));
         (!is_safe).then_some(if level == "client" { Self::ObjectSize } else { Self::Payload(level) })
     }
 }
 
+/// Returns the bytes of a write that fit one entry (`Journaler::get_max_append_size`). A `payload` of 0 is no limit.
+fn entry_bytes(object_bytes: u64, payload: u64) -> u64 {
+    let room = object_bytes.saturating_sub(ENTRY_FRAME_BYTES);
+    let entry = if payload == 0 { room } else { payload.min(room) };
+    entry.saturating_sub(EVENT_HEADER_BYTES)
+}
+
+impl Pool {
+    /// Returns the length at which an owner with these options splits a write into the entries of an image's journal, or `None`
+    /// if there is no journal. This pool holds the image's header.
+    ///
+    /// # Errors
+    /// Any RADOS error.
+    pub async fn journal_entry_bytes(&self, image_id: &str, options: &ImageOptions) -> Result<Option<u64>> {
+        let object = format!("journal.{image_id}");
+        let header = match self.read(&object, ReadOp::new().omap_vals_by_keys([ORDER])).await {
+            Err(error) if error.is_not_found() => return Ok(None),
+            header => header?,
+        };
+        let object_bytes = header.omap.get(ORDER).and_then(|raw| 1u64.checked_shl((*raw.first()?).into()));
+        let object_bytes = object_bytes.ok_or(Error::Malformed { object, what: "journal header" })?;
+        Ok(Some(entry_bytes(object_bytes, options.journal_payload().0)))
+    }
+}
+
 impl Image {
-    /// Returns the setting with which the image's journal would tear a write of up to `write_bytes_max` bytes. librbd reads
-    /// the settings when it takes the lock. `pool` holds the image's header.
+    /// Returns [`Pool::journal_entry_bytes`] for the image's present settings. librbd reads them when it takes the lock. `pool`
+    /// holds the image's header.
+    ///
+    /// # Errors
+    /// Any RADOS or librbd error.
+    pub async fn journal_entry_bytes(&self, pool: &Pool) -> Result<Option<u64>> {
+        let Some(options) = self.journal_options().await? else { return Ok(None) };
+        pool.journal_entry_bytes(self.id(), &options).await
+    }
+
+    /// Returns the setting with which the image's journal would tear a sector in a write of up to `write_bytes_max` bytes. `pool`
+    /// holds the image's header.
     ///
     /// # Errors
     /// Any RADOS or librbd error.
     pub async fn tearing_journal(&self, pool: &Pool, write_bytes_max: u64) -> Result<Option<TearingJournal>> {
+        let Some(options) = self.journal_options().await? else { return Ok(None) };
+        let entry_bytes = pool.journal_entry_bytes(self.id(), &options).await?;
+        Ok(entry_bytes
+            .and_then(|bytes| TearingJournal::of(bytes, options.journal_payload().1, write_bytes_max)))
+    }
+
+    /// Returns the image's options if it has a journal.
+    async fn journal_options(&self) -> Result<Option<ImageOptions>> {
         if !self.features().await?.contains(Features::JOURNALING) {
             return Ok(None);
         }
-        let object = format!("journal.{}", self.id());
-        let header = pool.read(&object, ReadOp::new().omap_vals_by_keys([ORDER])).await?;
-        let object_bytes = header.omap.get(ORDER).and_then(|raw| 1u64.checked_shl((*raw.first()?).into()));
-        let object_bytes = object_bytes.ok_or(Error::Malformed { object, what: "journal header" })?;
-        let payload = self.call("rbd_config_image_list", ImageOptions::of_image).await?.journal_payload();
-        Ok(payload.and_then(|payload| TearingJournal::of(object_bytes, payload, write_bytes_max)))
+        self.call("rbd_config_image_list", ImageOptions::of_image).await.map(Some)
     }
 
     /// Checks that a mirrored journal has room for a maintenance operation. librbd ignores a refused entry
@@ -96,6 +132,12 @@ impl Image {
 #[cfg(test)]
 mod tests {
     use super::TearingJournal::{self, ObjectSize, Payload};
+    use super::{ImageOptions, entry_bytes};
+
+    #[test]
+    fn entries_hold_64_kib_without_an_override() {
+        assert_eq!(entry_bytes(1 << 24, ImageOptions::default().journal_payload().0), 64 << 10);
+    }
 
     #[test]
     fn journal_tears_unless_its_entries_hold_whole_sectors_or_whole_writes() {
@@ -109,7 +151,8 @@ mod tests {
             (24, (0, "pool"), None),
             (23, (0, "pool"), Some(Payload("pool"))),
         ] {
-            assert_eq!(TearingJournal::of(1 << order, payload, 8 << 20), expected, "{order} {payload:?}");
+            let bytes = entry_bytes(1 << order, payload.0);
+            assert_eq!(TearingJournal::of(bytes, payload.1, 8 << 20), expected, "{order} {payload:?}");
         }
     }
 }

@@ -17,8 +17,8 @@ pub struct Geometry {
     pub data_pool: Option<i64>,
     /// The write rate that RBD QoS allows, in bytes per second, if limited.
     pub rate_limit: Option<u64>,
-    /// Whether the image has the feature `journaling`.
-    pub is_journaled: bool,
+    /// See [`Limits::journal_entry_bytes`].
+    pub journal_entry_bytes: Option<u64>,
 }
 
 /// Assumed number of commands that an initiator keeps in flight per LU (the Linux default).
@@ -29,24 +29,28 @@ const QUEUE_TIME_S: u64 = 15;
 /// Placeholder geometry of an image whose header has not been read yet. Initiators see no medium and ask again once the
 /// size is known.
 const UNKNOWN_GEOMETRY: Geometry =
-    Geometry { size: 0, object_size: 4 << 20, data_pool: None, rate_limit: None, is_journaled: false };
+    Geometry { size: 0, object_size: 4 << 20, data_pool: None, rate_limit: None, journal_entry_bytes: None };
 
 impl Geometry {
     /// Returns the geometry of an open image.
-    pub fn of_image(image: &Image, is_journaled: bool) -> Self {
+    pub fn of_image(image: &Image, journal_entry_bytes: Option<u64>) -> Self {
         Self {
             size: image.size(),
             object_size: image.layout().contiguous(),
             data_pool: image.data_pool_id(),
             rate_limit: image.rate_limit(),
-            is_journaled,
+            journal_entry_bytes,
         }
     }
 
     /// Returns the per-command limits reported to initiators. Under an RBD rate limit they are reduced so that a full
     /// queue completes within `QUEUE_TIME_S`.
     pub fn limits(&self) -> Limits {
-        let limits = Limits { object_bytes: self.object_size, ..Limits::default() };
+        let limits = Limits {
+            object_bytes: self.object_size,
+            journal_entry_bytes: self.journal_entry_bytes,
+            ..Limits::default()
+        };
         let Some(rate) = self.rate_limit else { return limits };
         let share = rate.saturating_mul(QUEUE_TIME_S) / QUEUE_DEPTH;
         let bound = |most: u64, unit: u64| (share / unit * unit).clamp(unit.min(most), most);

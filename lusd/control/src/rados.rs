@@ -138,7 +138,8 @@ pub trait OpenImage: Send + Sync + 'static {
     /// Returns a handle to the header object, which stays usable after the image is closed.
     fn header(&self) -> Arc<dyn Header>;
 
-    /// Makes librbd re-read the header, unless it is unchanged since before the open or the last call.
+    /// Makes librbd re-read the header, unless it is unchanged since before the open or the last call. Also reads the
+    /// settings of the journal, for [`Self::geometry`].
     fn refresh(&self) -> Boxed<'_, Result<(), Error>>;
 
     /// Acquires the exclusive lock. Fails with EROFS if its holder refuses to release it.

@@ -137,6 +137,8 @@ pub struct Namespace {
     pub block_bytes: u32,
     /// The physical block size, a power of two.
     pub physical_block_bytes: u64,
+    /// The longest write that is not split within an object.
+    pub unsplit_bytes_max: u64,
     /// The preferred granularity and alignment of writes.
     pub granularity_bytes: u64,
     /// The preferred size of writes.
@@ -170,9 +172,12 @@ impl Namespace {
         page[30] = 1; // NMIC: shared
         page[31] = crate::reservation::RESCAP;
         page[33] = 0b1001; // DLFEAT: deallocated blocks read as zeroes, and Write Zeroes can deallocate
-        // Linux and SPDK take the lower of NAWUPF and NPWG for the physical block size. A write is atomic within an object.
+        // Linux and SPDK take the lower of NAWUPF and NPWG for the physical block size, and Linux takes NPWG for the minimum I/O
+        // size. Announcing the LU's whole atomic unit would change one of those, so that needs a larger physical block.
         let boundary_bytes = 1 << self.object_bytes.trailing_zeros();
-        let atomic = last_block(self.physical_block_bytes.min(boundary_bytes));
+        let atomic = last_block(
+            self.physical_block_bytes.min(boundary_bytes).min(1 << self.unsplit_bytes_max.max(1).ilog2()),
+        );
         put_u16(&mut page, 34, atomic); // NAWUN
         put_u16(&mut page, 36, atomic); // NAWUPF
         put_u16(&mut page, 40, last_block(boundary_bytes)); // NABSN

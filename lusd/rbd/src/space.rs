@@ -224,7 +224,14 @@ impl ImageSpace {
 
     /// Records the image's current header. Journaling can be enabled while the image is open.
     pub fn note_header(&self, header: &ImageHeader) {
-        if header.features.contains(Features::JOURNALING) && !self.is_journaled.swap(true, Relaxed) {
+        if header.features.contains(Features::JOURNALING) {
+            self.note_journal();
+        }
+    }
+
+    /// Records that the image has a journal.
+    pub fn note_journal(&self) {
+        if !self.is_journaled.swap(true, Relaxed) {
             self.journal_stopped.notify_one();
         }
     }

@@ -33,9 +33,6 @@ use crate::reservation::PrState;
 use crate::sense::{CheckCondition, Fault, SenseFormat};
 use crate::spc::ModeParameters;
 
-/// The data in one entry of an RBD journal. The next owner may replay only some entries of a longer write.
-const JOURNAL_ENTRY_BYTES: u64 = 64 << 10;
-
 /// LOGICAL BLOCK LENGTH.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum BlockSize {
@@ -144,7 +141,6 @@ pub struct LogicalUnit {
     access: AtomicU8,
     operation: OperationCell,
     read_only: AtomicBool,
-    is_journaled: AtomicBool,
     /// SWP of the Control mode page.
     software_write_protect: AtomicBool,
     /// D_SENSE of the Control mode page.
@@ -184,7 +180,6 @@ impl LogicalUnit {
             access: AtomicU8::new(access as u8),
             operation: OperationCell::default(),
             read_only: AtomicBool::new(config.read_only),
-            is_journaled: AtomicBool::new(false),
             software_write_protect: AtomicBool::new(false),
             descriptor_sense: AtomicBool::new(false),
             task_aborted_status: AtomicBool::new(ModeParameters::default().task_aborted_status),
@@ -269,8 +264,8 @@ impl LogicalUnit {
         self.transfer_bytes_max
     }
 
-    /// Replaces the limits, except for the maximum transfer length. If they have changed, raises INQUIRY DATA HAS CHANGED
-    /// for every nexus and returns true. Commands that are already planned keep their plan.
+    /// Replaces the limits, except for the maximum transfer length. If hosts can see the change, raises INQUIRY DATA HAS
+    /// CHANGED for every nexus and returns true. Commands that are already planned keep their plan.
     ///
     /// # Errors
     /// Fails, and changes nothing, if a limit does not fit the block size or its field.
@@ -279,50 +274,12 @@ impl LogicalUnit {
         if !limits.fits(self.block_size.bytes()) {
             return Err(LogicalUnitError::Limits(limits));
         }
-        let differs = std::mem::replace(&mut *self.limits.write(), limits) != limits;
+        let differs =
+            std::mem::replace(&mut *self.limits.write(), limits).advertised() != limits.advertised();
         if differs {
             self.raise(UnitAttention::InquiryDataHasChanged, None);
         }
         Ok(differs)
-    }
-
-    /// MAXIMUM COMPARE AND WRITE LENGTH in bytes: at most one journal entry, one RADOS object, and half the maximum
-    /// transfer length. It is advertised, so it does not depend on journaling. At most 128 blocks fit the 8-bit field.
-    pub fn compare_and_write_bytes_max(&self) -> u64 {
-        JOURNAL_ENTRY_BYTES.min(self.limits().object_bytes).min(self.transfer_bytes_max / 2)
-    }
-
-    /// Maximum atomic write length in bytes: one RADOS object, capped by the maximum transfer length and the 16-bit
-    /// TRANSFER LENGTH field. With a journal it is one entry. That cannot be the limit of every LU, because libiscsi's
-    /// conformance tests write 256 blocks, whatever is advertised.
-    pub fn atomic_bytes_max(&self) -> u64 {
-        let field = u64::from(u16::MAX) << self.block_size.shift();
-        let most = if self.is_journaled() { JOURNAL_ENTRY_BYTES } else { field };
-        self.limits().object_bytes.min(self.transfer_bytes_max).min(most)
-    }
-
-    /// Whether the backend passes writes through an RBD journal.
-    pub fn is_journaled(&self) -> bool {
-        self.is_journaled.load(Ordering::Acquire)
-    }
-
-    /// Records whether the backend has a journal. That changes no advertised limit.
-    pub fn set_journaled(&self, is_journaled: bool) {
-        self.is_journaled.store(is_journaled, Ordering::Release);
-    }
-
-    /// The single value advertised as MAXIMUM ATOMIC TRANSFER LENGTH, ATOMIC ALIGNMENT and ATOMIC TRANSFER LENGTH
-    /// GRANULARITY, in bytes.
-    ///
-    /// Linux 6.11 and later merges adjacent atomic writes up to the maximum, regardless of where the result starts.
-    /// Advertising one length prevents merging, so no write crosses an object boundary. Multiples of this length are
-    /// also accepted; see [`LogicalUnit::atomic_bytes_max`].
-    pub fn atomic_unit_bytes(&self) -> u64 {
-        /// MySQL's page size, which is also the cluster size of file systems tuned for it.
-        const PAGE_BYTES: u64 = 16 << 10;
-        // The largest power of two that divides the object size.
-        let divisor = 1 << self.limits().object_bytes.trailing_zeros();
-        self.atomic_bytes_max().min(divisor).min(PAGE_BYTES)
     }
 
     /// Size in bytes, whole blocks.

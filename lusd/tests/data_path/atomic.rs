@@ -130,11 +130,15 @@ fn concurrent_compare_and_write_loses_no_update() {
 #[test]
 fn write_atomic_that_a_journal_would_split_is_refused_on_every_path() {
     let cluster = Cluster::start(&limits());
+    let scsi = &cluster.units[0].scsi;
+    let set_journal = |journal_entry_bytes| {
+        scsi.set_limits(lusd_scsi::Limits { journal_entry_bytes, ..scsi.limits() }).unwrap();
+    };
     for gateway in &cluster.gateways[..2] {
         let mut host = gateway.session();
-        cluster.units[0].scsi.set_journaled(false);
+        set_journal(None);
         host.run(&write_atomic(0, &vec![1; 128 << 10])).good();
-        cluster.units[0].scsi.set_journaled(true);
+        set_journal(Some(64 << 10));
         assert_eq!(host.fails(&write_atomic(0, &vec![2; 80 << 10])), INVALID_FIELD_IN_CDB);
         assert!(host.run(&Command::read(0, 256)).good().data == vec![1; 128 << 10]);
         host.run(&write_atomic(0, &vec![3; 64 << 10])).good();

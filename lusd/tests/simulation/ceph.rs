@@ -37,8 +37,13 @@ use crate::world::{Node, lu_index};
 /// The blocklist expiry if [`Rule::LongExpiry`] is disabled. This is Ceph's default.
 const EXPIRE_SHORT: Duration = Duration::from_secs(3600);
 
-const GEOMETRY: Geometry =
-    Geometry { size: 1 << 30, object_size: 4 << 20, data_pool: None, rate_limit: None, is_journaled: false };
+const GEOMETRY: Geometry = Geometry {
+    size: 1 << 30,
+    object_size: 4 << 20,
+    data_pool: None,
+    rate_limit: None,
+    journal_entry_bytes: None,
+};
 /// The LU whose image has so many objects that daemons open it in a client for large images.
 pub(crate) const LARGE_LU: usize = 2;
 

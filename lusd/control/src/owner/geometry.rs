@@ -59,7 +59,6 @@ impl Task {
     ) -> Option<Arc<Unit>> {
         match describe::logical_unit(lu, geometry, self.shared.soft_threshold_percent, access) {
             Ok(scsi) => {
-                scsi.set_journaled(geometry.is_journaled);
                 let unit = Unit::new(lu.id, lu.name().to_string(), scsi, self.shared.shards);
                 unit.set_data_pool(geometry.data_pool);
                 // Ignore a send error: it only means that the task that applies the map has stopped.
@@ -86,7 +85,6 @@ impl Task {
             Ok(false) => {}
             Err(error) => error!(%error, "cannot present the image's layout to hosts"),
         }
-        unit.scsi.set_journaled(geometry.is_journaled);
         unit.set_data_pool(geometry.data_pool);
         self.resize(unit, geometry.size);
     }
@@ -104,7 +102,7 @@ impl Task {
             size: unit.scsi.capacity_bytes(),
             object_size: unit.scsi.limits().object_bytes,
             data_pool: unit.data_pool(),
-            is_journaled: unit.scsi.is_journaled(),
+            journal_entry_bytes: unit.scsi.limits().journal_entry_bytes,
         };
         let Some(new) = self.create_unit(lu, geometry, unit.scsi.access()).await else { return unit };
         // The LU's record may lack the newest barriers.

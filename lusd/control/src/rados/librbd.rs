@@ -119,12 +119,18 @@ async fn read_geometry(
     // once.
     let (chain, options) = tokio::join!(pool.image_chain(image_id, &[]), pool_options.read(&pool));
     let header = chain?.header;
+    let options = options?.with_overrides(&header);
+    let journal_entry_bytes = if header.features.contains(Features::JOURNALING) {
+        pool.journal_entry_bytes(image_id, &options).await?
+    } else {
+        None
+    };
     Ok(Geometry {
         size: header.size,
         object_size: header.layout.contiguous(),
         data_pool: Some(header.data_pool_id.unwrap_or(pool.id())),
-        rate_limit: options?.with_overrides(&header).rate_limit(),
-        is_journaled: header.features.contains(Features::JOURNALING),
+        rate_limit: options.rate_limit(),
+        journal_entry_bytes,
     })
 }
 
@@ -251,6 +257,7 @@ impl RadosClient for CephClient {
                     pool,
                     object_map,
                     fingerprint: Mutex::new(chain.header.fingerprint),
+                    journal_entry_bytes: Mutex::default(),
                     chain: Arc::new(chain),
                     space: space?,
                     block_size: lu.block_size.bytes().into(),
@@ -278,6 +285,8 @@ struct CephImage {
     chain: Arc<Chain>,
     /// The fingerprint of a header that librbd's is not older than.
     fingerprint: Mutex<u64>,
+    /// As of the last refresh, which follows the lock. librbd opens the journal with the lock, and nobody else can then enable it.
+    journal_entry_bytes: Mutex<Option<u64>>,
     space: Arc<ImageSpace>,
     block_size: u64,
     native: Option<NativeClient>,
@@ -300,6 +309,11 @@ impl OpenImage for CephImage {
             let known = *self.fingerprint.lock();
             let current = self.image.refresh_if_changed(known).await?;
             *self.fingerprint.lock() = current;
+            let entry_bytes = self.image.journal_entry_bytes(&self.pool).await?;
+            *self.journal_entry_bytes.lock() = entry_bytes;
+            if entry_bytes.is_some() {
+                self.space.note_journal();
+            }
             Ok(())
         })
     }
@@ -322,7 +336,7 @@ impl OpenImage for CephImage {
     }
 
     fn geometry(&self) -> Geometry {
-        Geometry::of_image(&self.image, self.space.is_journaled())
+        Geometry::of_image(&self.image, *self.journal_entry_bytes.lock())
     }
 
     fn interrupted_erase(&self) -> Boxed<'_, Operation> {

@@ -52,6 +52,7 @@ impl Namespace {
             blocks: scsi.blocks(),
             block_bytes: scsi.block_size().bytes() as u32,
             physical_block_bytes: scsi.block_size().bytes() << scsi.physical_block_exponent(),
+            unsplit_bytes_max: scsi.limits().unsplit_bytes_max(),
             granularity_bytes: scsi.limits().optimal_granularity_bytes,
             optimal_bytes: scsi.limits().object_bytes.min(scsi.limits().transfer_bytes_max),
             object_bytes: scsi.limits().object_bytes,

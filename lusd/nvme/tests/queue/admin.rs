@@ -26,12 +26,12 @@ fn host_gets_no_more_queues_than_the_limit() {
     assert_eq!(features.io_queues, 4);
 }
 
-#[test]
-fn controller_reports_the_lowest_limits_of_its_namespaces() {
-    let usual = Namespace {
+fn namespace() -> Namespace {
+    Namespace {
         blocks: 1,
         block_bytes: 512,
         physical_block_bytes: 4096,
+        unsplit_bytes_max: 4 << 20,
         granularity_bytes: 64 << 10,
         optimal_bytes: 4 << 20,
         object_bytes: 4 << 20,
@@ -41,7 +41,22 @@ fn controller_reports_the_lowest_limits_of_its_namespaces() {
         has_copy: false,
         ana_group: 1,
         uuid: [1; 16],
-    };
+    }
+}
+
+#[test]
+fn atomic_write_unit_is_the_physical_block_unless_that_is_split() {
+    for (physical_block_bytes, unsplit_bytes_max, blocks) in
+        [(4096, 4 << 20, 8), (16384, 64 << 10, 32), (16384, 16_340, 16), (4096, 0, 1)]
+    {
+        let page = Namespace { physical_block_bytes, unsplit_bytes_max, ..namespace() }.encode();
+        assert_eq!(page[34..38], [blocks - 1, 0, blocks - 1, 0], "NAWUN and NAWUPF");
+    }
+}
+
+#[test]
+fn controller_reports_the_lowest_limits_of_its_namespaces() {
+    let usual = namespace();
     let rate_limited =
         Namespace { write_zeroes_bytes_max: 192 << 10, deallocate_bytes_max: 4 << 20, ..usual };
     assert_eq!(identify::command_set_controller([usual])[..8], [0, 12, 0, 255, 0, 0, 16, 0]);

@@ -29,7 +29,7 @@ fn within_one_object(range: Range, unit: Unit<'_>) -> Result<Range, CheckConditi
 pub(crate) fn compare_and_write(cdb: &Cdb, unit: Unit<'_>) -> Result<Plan, CheckCondition> {
     let blocks = u64::from(cdb.u8(usize::from(CAW_LENGTH_AT)));
     let extent = Extent { lba: cdb.u64(usize::from(LBA_AT)), blocks, length_at: CAW_LENGTH_AT };
-    let plan = match extent.within(unit.lu, unit.lu.compare_and_write_bytes_max())? {
+    let plan = match extent.within(unit.lu, unit.lu.limits().compare_and_write_bytes_max())? {
         Some(range) => {
             Plan::block(BlockOp::CompareAndWrite(within_one_object(range, unit)?), 2 * range.len, 0)
         }
@@ -47,15 +47,19 @@ pub(crate) fn orwrite_16(cdb: &Cdb, unit: Unit<'_>) -> Result<Plan, CheckConditi
 }
 
 /// Plans WRITE ATOMIC (16). A host that respects the advertised limits never crosses an object boundary
-/// ([`LogicalUnit::atomic_unit_bytes`](crate::LogicalUnit::atomic_unit_bytes)). The command table treats ATOMIC
+/// ([`Limits::atomic_unit_bytes`](crate::Limits::atomic_unit_bytes)). The command table treats ATOMIC
 /// BOUNDARY as reserved (MAXIMUM ATOMIC BOUNDARY SIZE is 0).
 pub(crate) fn write_atomic_16(cdb: &Cdb, unit: Unit<'_>) -> Result<Plan, CheckCondition> {
     const LENGTH_AT: u16 = 12;
     let blocks = u64::from(cdb.u16(usize::from(LENGTH_AT)));
     let extent = Extent { lba: cdb.u64(usize::from(LBA_AT)), blocks, length_at: LENGTH_AT };
-    let Some(range) = extent.within(unit.lu, unit.lu.atomic_bytes_max())? else { return Ok(Plan::done()) };
+    let (limits, block_size) = (unit.lu.limits(), unit.lu.block_size());
+    let Some(range) = extent.within(unit.lu, limits.atomic_bytes_max(block_size))? else {
+        return Ok(Plan::done());
+    };
     // The Block Limits VPD page advertises this length as both ATOMIC ALIGNMENT and ATOMIC TRANSFER LENGTH GRANULARITY.
-    let atomic_unit = unit.lu.atomic_unit_bytes();
+    // There, 0 means no requirement.
+    let atomic_unit = limits.atomic_unit_bytes(block_size).max(1);
     if !range.offset.is_multiple_of(atomic_unit) {
         return Err(CheckCondition::invalid_field(LBA_AT, None));
     }

@@ -15,7 +15,7 @@ pub(super) fn limits(lu: &LogicalUnit, _: &TargetPort) -> Vec<u8> {
     let blocks = |bytes: u64| (bytes >> shift) as u32;
     let mut body = vec![0; PAGE_BYTES];
     body[0] = WSNZ;
-    body[5 - 4] = blocks(lu.compare_and_write_bytes_max()) as u8;
+    body[5 - 4] = blocks(limits.compare_and_write_bytes_max()) as u8;
     let granularity = blocks(limits.optimal_granularity_bytes) as u16;
     body[6 - 4..8 - 4].copy_from_slice(&granularity.to_be_bytes());
     put(&mut body, 8, blocks(limits.transfer_bytes_max));
@@ -32,7 +32,7 @@ pub(super) fn limits(lu: &LogicalUnit, _: &TargetPort) -> Vec<u8> {
     // MAXIMUM ATOMIC TRANSFER LENGTH, ATOMIC ALIGNMENT and ATOMIC TRANSFER LENGTH GRANULARITY. Atomic boundaries are
     // not supported, so their fields stay 0.
     for at in [44, 48, 52] {
-        put(&mut body, at, blocks(lu.atomic_unit_bytes()));
+        put(&mut body, at, blocks(limits.atomic_unit_bytes(lu.block_size())));
     }
     body
 }

@@ -157,6 +157,48 @@ fn atomic_write_enforces_the_advertised_alignment_and_granularity() {
     }
 }
 
+#[test]
+fn atomic_unit_divides_every_length_at_which_a_write_is_split() {
+    const KIB: u64 = 1 << 10;
+    for (object_bytes, journal_entry_bytes, unit, unit_of_large_blocks) in [
+        (4096 * KIB, None, 16 * KIB, 16 * KIB),
+        (8 * KIB, None, 8 * KIB, 8 * KIB),
+        (4096 * KIB, Some(64 * KIB), 16 * KIB, 16 * KIB),
+        (4 * KIB, Some(64 * KIB), 4 * KIB, 4 * KIB),
+        (4096 * KIB, Some(24 * KIB), 8 * KIB, 8 * KIB),
+        (4096 * KIB, Some(2 * KIB), 2 * KIB, 0),
+        (4096 * KIB, Some(16 * KIB - 44), 0, 0),
+        (4096 * KIB, Some(0), 0, 0),
+        (4096 * KIB, Some(2 * MAX_TRANSFER_BYTES - 77), 16 * KIB, 16 * KIB),
+    ] {
+        let limits = Limits { object_bytes, journal_entry_bytes, ..Limits::default() };
+        assert_eq!(limits.atomic_unit_bytes(BlockSize::B4096), unit_of_large_blocks, "{limits:?}");
+        let page = Fixture::with(LogicalUnitConfig { limits, ..config() }).data(&vpd(0xb0));
+        assert_eq!(page[44..56], (unit as u32 / 512).to_be_bytes().repeat(3), "{limits:?}");
+    }
+}
+
+#[test]
+fn atomic_commands_take_at_most_one_journal_entry() {
+    for (entry_bytes, blocks, refused) in [(8192, 16, 32), (16_340, 31, 32), (49_152, 96, 128)] {
+        let limits = Limits { journal_entry_bytes: Some(entry_bytes), ..Limits::default() };
+        let fixture = Fixture::with(LogicalUnitConfig { limits, ..config() });
+        assert_eq!(fixture.data(&vpd(0xb0))[5], blocks, "MAXIMUM COMPARE AND WRITE LENGTH");
+        assert!(fixture.plan(&compare_and_write(0, 0, blocks)).is_ok());
+        assert_eq!(fixture.error(&compare_and_write(0, 0, blocks + 1)), invalid_cdb_field(13, None));
+        assert!(fixture.plan(&write_atomic(0, blocks.into())).is_ok());
+        assert_eq!(fixture.error(&write_atomic(0, refused)), invalid_cdb_field(12, None));
+    }
+}
+
+#[test]
+fn journal_raises_a_unit_attention_only_if_it_changes_an_advertised_limit() {
+    let lu = LogicalUnit::new(config(), AccessState::Standby).unwrap();
+    for (journal_entry_bytes, is_raised) in [(Some(64 << 10), false), (Some(8192), true), (None, true)] {
+        assert_eq!(lu.set_limits(Limits { journal_entry_bytes, ..lu.limits() }), Ok(is_raised));
+    }
+}
+
 /// Models Linux (drivers/scsi/sd.c, block/blk-merge.c): each write is naturally aligned, its length is a power of two
 /// between the granularity and the maximum, and adjacent writes are merged up to the maximum.
 #[test]

@@ -5,6 +5,7 @@ use std::fmt::Write;
 
 use lus_map::{Backend, ImageSpec, Location, Lu, LuId, LuName, LuRecord, LunMapping, LusMap, command};
 use lusd_ceph::{Features, Layout, MirrorState};
+use lusd_scsi::{BlockSize, Limits};
 use serde_json::{Value, json};
 
 use super::disk::no_such_lu;
@@ -107,13 +108,15 @@ enum ImageStatus {
     Opened { size: u64, layout: Layout, features: Features, mirror: MirrorState, storage: Storage },
 }
 
-/// An image's data pool, parent and encryption.
+/// An image's data pool, parent, journal and encryption.
 #[derive(Debug, Default)]
 struct Storage {
     /// The name of the image's separate data pool, if it has one.
     data_pool: Option<String>,
     /// The parent snapshot, if the image is a clone.
     parent: Option<String>,
+    /// See [`Limits::journal_entry_bytes`].
+    journal_entry_bytes: Option<u64>,
     /// Whether the image begins with a LUKS header. `None` if its data pool did not respond.
     encrypted: Option<bool>,
 }
@@ -185,6 +188,7 @@ async fn inspect(session: &Session, lu: &Lu) -> ImageStatus {
         let storage = Storage {
             data_pool: header.data_pool_id.map(|_| data_pool.name().to_owned()),
             parent: family::parent_name(session, &header).await?,
+            journal_entry_bytes: image.journal_entry_bytes(&pool).await?,
             encrypted: tokio::time::timeout(READ_TIMEOUT, image::is_encrypted(&image))
                 .await
                 .ok()
@@ -214,6 +218,23 @@ impl LuInfo<'_> {
             ImageStatus::Missing { .. } | ImageStatus::Unresponsive => None,
             ImageStatus::Opened { size, .. } => Some(*size),
         }
+    }
+
+    /// The size of the aligned pages that a crash cannot tear, which is 0 if it can tear a block. `None` if it is unknown.
+    fn atomic_size(&self) -> Option<u64> {
+        let limits = match &self.image_status {
+            ImageStatus::None => Limits::default(),
+            ImageStatus::Missing { .. } | ImageStatus::Unresponsive => return None,
+            ImageStatus::Opened { layout, storage, .. } => Limits {
+                object_bytes: layout.contiguous(),
+                journal_entry_bytes: storage.journal_entry_bytes,
+                ..Limits::default()
+            },
+        };
+        Some(limits.atomic_unit_bytes(match self.lu.block_size {
+            lus_map::BlockSize::B512 => BlockSize::B512,
+            lus_map::BlockSize::B4096 => BlockSize::B4096,
+        }))
     }
 
     /// The world wide name as hosts see it.
@@ -265,6 +286,11 @@ impl LuInfo<'_> {
             "block size",
             &format!("{}, physical: {}", lu.block_size.bytes(), lu.physical_block_size.bytes()),
         );
+        match self.atomic_size() {
+            None => line("atomic size", "unknown"),
+            Some(0) => line("atomic size", "none; a crash can tear a block"),
+            Some(bytes) => line("atomic size", &bytes.to_string()),
+        }
         line("access", if lu.read_only { "read-only" } else { "read-write" });
         line("limits", &lu.limits.to_string());
         if lu.detect_zeroes {
@@ -345,6 +371,7 @@ impl LuInfo<'_> {
             "size_bytes": self.size(),
             "block_size": lu.block_size,
             "physical_block_size": lu.physical_block_size,
+            "atomic_size": self.atomic_size(),
             "read_only": lu.read_only,
             "limits": lu.limits,
             "detect_zeroes": lu.detect_zeroes,
