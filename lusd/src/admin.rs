@@ -184,6 +184,7 @@ impl Shared {
             Command::Sessions => Ok(self.serving()?.sessions()),
             Command::KillSession(tsih) => self.serving()?.kill_session(tsih).await,
             Command::Units => self.serving()?.units().await,
+            Command::NativeProve => native::prove(&self.serving()?.native).await,
             Command::NativeStatus => Ok(native::status(&self.serving()?.native)),
             Command::InFlight => Ok(self.serving()?.in_flight().await),
             Command::Slowest => {

@@ -43,6 +43,7 @@ use lusd_control::rados::librbd::{self, Ceph};
 use lusd_control::self_isolation::SelfIsolation;
 use lusd_nvme_tcp::ports::Ports;
 use lusd_peer::{HeartbeatThread, Peers};
+use lusd_rbd::fence_proof::LibradosProofs;
 use lusd_rbd::settings::LibradosSettings;
 use lusd_tcp::listener::Bound;
 use tokio::signal::unix::{SignalKind, signal};
@@ -492,7 +493,14 @@ async fn serve(registered: Registered, again: bool) -> anyhow::Result<Running> {
     };
     running.start_reconnector(&store, again);
     let settings = LibradosSettings(running.control.clone());
-    running.plane.spawn(TaskKind::Monitor, running.native.clone().run(settings, health_checks.clone()));
+    let proofs = LibradosProofs {
+        control: running.control.clone(),
+        options: running.config.cluster_options(),
+        pool: running.config.pool.clone(),
+    };
+    running
+        .plane
+        .spawn(TaskKind::Monitor, running.native.clone().run(settings, proofs, health_checks.clone()));
     running.plane.spawn(TaskKind::Monitor, security_health);
     let watch_timeout = options::monitor_watch_timeout(running.control.clone(), health_checks.clone());
     running.plane.spawn(TaskKind::Monitor, watch_timeout);

@@ -433,6 +433,7 @@ impl Config {
             erasure: has("erasure"),
             ec_optimizations: has("ec_optimizations"),
             ceph_21: has("ceph21"),
+            newer: has("newer"),
         }
     }
 

@@ -51,7 +51,7 @@ reasons! {
     NoPrimary "no_primary" "The PG has no primary OSD with a msgr2 address.",
     NotConnected "not_connected" "The connection to the OSD is being opened.",
     OsdUnreachable "osd_unreachable" "The connection to the OSD has failed, and is not established again yet.",
-    OsdUnsupported "osd_unsupported" "The OSD has a protocol feature that this version of LUS does not know.",
+    OsdUnsupported "osd_unsupported" "The OSD's release lacks a passed fence proof.",
     Limit "limit" "The shard has its maximum of connections, or the connection its maximum of reads in flight.",
     PgSuspended "pg_suspended" "A read of the PG was lost or failed, and no later one has succeeded.",
     PgChanged "pg_changed" "A new OSD map changed the PG while the read was in flight.",

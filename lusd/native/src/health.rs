@@ -1,4 +1,4 @@
-//! Raises a health check while native reads keep failing.
+//! Raises a health check while native reads keep failing, or their fence proof does.
 
 use std::time::Duration;
 
@@ -55,6 +55,7 @@ pub(crate) async fn report(service: &Service, health_checks: &HealthChecks) {
     let (mut streak, mut before) = (Streak::default(), service.counts());
     loop {
         tokio::time::sleep(SAMPLE).await;
+        let unproven = service.proof_obstacle().filter(|obstacle| obstacle.is_fault && service.is_enabled());
         let (now, diagnostics) = (service.counts(), service.diagnostics.lock());
         if !service.is_enabled() || diagnostics.is_cluster_unsupported {
             streak = Streak::default();
@@ -68,7 +69,9 @@ pub(crate) async fn report(service: &Service, health_checks: &HealthChecks) {
             let error = error.as_deref().unwrap_or("the OSD map is out of date");
             (HealthSubject::Daemon, format!("native reads keep failing ({}): {error}", reason.name()))
         });
-        health_checks.replace(Code::DaemonNative, finding);
+        let unproven = unproven
+            .map(|it| (HealthSubject::Daemon, format!("librbd serves the reads of some OSDs. {}", it.text)));
+        health_checks.replace(Code::DaemonNative, finding.or(unproven));
         before = now;
     }
 }

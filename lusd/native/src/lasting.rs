@@ -11,22 +11,22 @@ use crate::service::Service;
 /// The interval at which the counters are sampled.
 const SAMPLE: Duration = Duration::from_secs(2);
 /// How long a reason is shown after its last read.
-const SHOWN_FOR: Duration = Duration::from_secs(300);
+pub(crate) const SHOWN_FOR: Duration = Duration::from_secs(300);
 /// The lasting reasons that only a read reveals.
-const COUNTED: [Reason; 4] =
-    [Reason::ImageUnsupported, Reason::ImageQos, Reason::PoolUnsupported, Reason::OsdUnsupported];
+const COUNTED: [Reason; 3] = [Reason::ImageUnsupported, Reason::ImageQos, Reason::PoolUnsupported];
 
 impl Service {
     /// Returns the name and a description of each lasting reason why reads are not native.
     pub fn lasting_reasons(&self) -> BTreeMap<&'static str, String> {
         let describe = |reason: &Reason| (reason.name(), reason.description().to_owned());
+        let unproven = self.proof_obstacle().map(|obstacle| (Reason::OsdUnsupported.name(), obstacle.text));
         let diagnostics = self.diagnostics.lock();
         match &diagnostics.monitor_error {
             _ if !self.is_enabled() => [describe(&Reason::Disabled)].into(),
             Some(error) if diagnostics.is_cluster_unsupported => {
                 [(Reason::NoMap.name(), error.clone())].into()
             }
-            _ => diagnostics.lasting.iter().map(describe).collect(),
+            _ => diagnostics.lasting.iter().map(describe).chain(unproven).collect(),
         }
     }
 
@@ -62,8 +62,8 @@ mod tests {
             Vec::from_iter(service.lasting_reasons().into_keys())
         };
         service.counters[0].count_librbd(Reason::RecentWrite);
-        service.counters[0].count_librbd(Reason::OsdUnsupported);
-        assert_eq!(shown_after(200).await, ["osd_unsupported"]);
+        service.counters[0].count_librbd(Reason::ImageQos);
+        assert_eq!(shown_after(200).await, ["image_qos"]);
         service.diagnostics.lock().monitor_error = Some("no msgr2 address".to_owned());
         assert!(shown_after(200).await.is_empty());
         service.diagnostics.lock().is_cluster_unsupported = true;

@@ -12,20 +12,24 @@
 //!   which errors a host sees.
 //! * No read waits for a connection, a map or a ticket.
 //! * A read is sent with a map that is at least as new as that of every write to its range.
+//! * An OSD of an unknown release gets reads only after a proof that its blocklist covers native connections.
 //! * A read that is merely slow stays with its OSD, except for the few that test whether reads are being lost.
 //! * Each read is counted once: as native, or under the [`Reason`] for which librbd served it.
 #![forbid(unsafe_code)]
 
 mod counters;
 mod health;
+mod hooks;
 mod lasting;
 mod monitor;
+mod proof;
 mod recent_writes;
 mod service;
 mod shard;
 
 pub use counters::{Counts, Reason};
 pub use monitor::{Settings, SettingsSource};
+pub use proof::{Proof, ProofBackend, Target, TrialClient, Verdict};
 pub use recent_writes::{ImageRange, RecentWrites};
 pub use service::{
     CONNECTIONS_PER_SHARD_MAX, Client, ObjectRead, Paths, Request, Requester, Service, Status,

@@ -19,10 +19,11 @@ use tokio::sync::watch;
 use tracing::info;
 
 use crate::counters::{Counts, Reason, ShardCounters};
-use crate::health;
 use crate::monitor::{Settings, SettingsSource};
+use crate::proof::{Proof, ProofBackend, Proofs};
 use crate::recent_writes::RecentWrites;
 use crate::shard::Driver;
+use crate::{health, hooks};
 
 /// Maximum number of OSD connections of one shard for each data client: enough for 1,000 OSDs.
 pub const CONNECTIONS_PER_SHARD_MAX: usize = 1024;
@@ -64,7 +65,8 @@ impl Client {
     /// addresses, so the second one distinguishes the shard from librados and from the other shards.
     pub(crate) fn addresses(&self, shard: usize) -> [EntityAddress; 2] {
         let nonce = self.address.nonce.wrapping_add(1 + shard as u32);
-        [self.address, EntityAddress { kind: AddressType::MSGR2, nonce, ..self.address }]
+        let own = EntityAddress { kind: AddressType::MSGR2, nonce, ..self.address };
+        if hooks::evades_fence() { [own, self.address] } else { [self.address, own] }
     }
 }
 
@@ -75,8 +77,10 @@ pub struct Paths {
     pub erasure: bool,
     /// Whether `erasure` includes the pools with `allow_ec_optimizations`.
     pub ec_optimizations: bool,
-    /// Reads from OSDs of Ceph 21, with which the fence of native connections is untested.
+    /// Reads from OSDs of Ceph 21 without a fence proof.
     pub ceph_21: bool,
+    /// Reads from OSDs of any unknown release, once the fence proof has passed.
+    pub newer: bool,
 }
 
 /// A read of one object.
@@ -150,6 +154,8 @@ pub struct Status {
     pub last_osd_error: Option<String>,
     /// The pools whose reads stay with librbd, each with the reason.
     pub unsupported_pools: Vec<(i64, String)>,
+    /// The fence proof for each set of feature bits that reads have met.
+    pub proofs: Vec<Proof>,
 }
 
 /// The details that only the admin socket and the health check need.
@@ -174,6 +180,8 @@ pub struct Service {
     reads_erasure: AtomicBool,
     reads_ec_optimizations: AtomicBool,
     reads_ceph_21: AtomicBool,
+    reads_newer: AtomicBool,
+    pub(crate) proofs: Proofs,
     pub(crate) switch: watch::Sender<bool>,
     /// `None` while there is no working monitor session.
     pub(crate) view: watch::Sender<Option<Arc<ClusterView>>>,
@@ -200,6 +208,8 @@ impl Service {
             reads_erasure: AtomicBool::new(false),
             reads_ec_optimizations: AtomicBool::new(false),
             reads_ceph_21: AtomicBool::new(false),
+            reads_newer: AtomicBool::new(false),
+            proofs: Proofs::default(),
             switch: watch::Sender::new(enabled),
             view: watch::Sender::new(None),
             has_map: AtomicBool::new(false),
@@ -213,11 +223,17 @@ impl Service {
         })
     }
 
-    /// Follows the monitors, confirms writes and reports failures. Never returns.
-    pub async fn run(self: Arc<Self>, source: impl SettingsSource, health_checks: Arc<HealthChecks>) {
+    /// Follows the monitors, confirms writes, proves the fence and reports failures. Never returns.
+    pub async fn run(
+        self: Arc<Self>,
+        source: impl SettingsSource,
+        proofs: impl ProofBackend,
+        health_checks: Arc<HealthChecks>,
+    ) {
         tokio::join!(
             self.follow_monitors(source),
             self.recent_writes.confirm(|| self.newest_epoch()),
+            self.run_proofs(proofs),
             self.sample_lasting_reasons(),
             health::report(&self, &health_checks)
         );
@@ -249,6 +265,7 @@ impl Service {
             erasure: self.reads_erasure.load(Relaxed),
             ec_optimizations: self.reads_ec_optimizations.load(Relaxed),
             ceph_21: self.reads_ceph_21.load(Relaxed),
+            newer: self.reads_newer.load(Relaxed),
         }
     }
 
@@ -257,6 +274,7 @@ impl Service {
         self.reads_erasure.store(paths.erasure, Relaxed);
         self.reads_ec_optimizations.store(paths.ec_optimizations, Relaxed);
         self.reads_ceph_21.store(paths.ceph_21, Relaxed);
+        self.reads_newer.store(paths.newer, Relaxed);
         let view = self.view.borrow().clone();
         if let Some(view) = view {
             self.forget_supported_pools(&view.map);
@@ -332,6 +350,7 @@ impl Service {
     /// Returns the counters and the state of the sessions.
     pub fn status(&self) -> Status {
         let osdmap_epoch = self.view.borrow().as_ref().map(|view| view.map.epoch());
+        let proofs = self.proof_states();
         let diagnostics = self.diagnostics.lock();
         Status {
             enabled: self.is_enabled(),
@@ -347,6 +366,7 @@ impl Service {
                 .iter()
                 .map(|(id, why)| (*id, why.to_string()))
                 .collect(),
+            proofs,
         }
     }
 

@@ -17,6 +17,7 @@ use lusd_block::shard::ShardContext;
 use lusd_common::clock;
 use lusd_rados::address::EntityAddress;
 use lusd_rados::osd;
+use lusd_rados::osdmap::Location;
 use lusd_rados::pg::OsdId;
 use tokio::sync::watch;
 
@@ -33,6 +34,15 @@ const TID_SHARD_SHIFT: u32 = 56;
 
 /// The data client's address, and the OSD.
 type ConnectionKey = (EntityAddress, OsdId);
+
+/// Returns an object's PG, its acting primary and the primary's shard, as a shard with this view would.
+pub(crate) fn locate(
+    view: Arc<ClusterView>,
+    read: &ObjectRead<'_>,
+    service: &Service,
+) -> Result<(Location, (OsdId, Option<i8>)), Reason> {
+    Routes::new(view).locate(read, service)
+}
 
 /// The native reads of one shard.
 pub(crate) struct Driver {
@@ -96,7 +106,7 @@ impl Driver {
             offset: read.offset,
             len: read.len,
         };
-        connection.borrow_mut().send(&op, request, self.service.paths())
+        connection.borrow_mut().send(&self.service, read, &op, request)
     }
 
     async fn run(self: Rc<Self>, mut views: watch::Receiver<Option<Arc<ClusterView>>>) {

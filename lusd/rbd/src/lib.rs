@@ -6,6 +6,7 @@ mod ceph;
 mod copy_up;
 mod data_objects;
 mod deallocation;
+pub mod fence_proof;
 mod full_pool;
 mod holes;
 mod large_writes;

@@ -48,11 +48,14 @@ pub struct NativeClient {
 impl NativeClient {
     /// Creates the native counterpart of the data client `cluster`.
     pub fn new(service: Arc<Service>, large_writes: Arc<LargeWrites>, cluster: &Cluster) -> Self {
-        let address = cluster.address();
-        let (socket, settings) =
-            (SocketAddr::new(address.ip(), address.port()), LibradosSettings(cluster.clone()).settings());
-        Self { service, large_writes, identity: Client::new(socket, address.nonce(), settings.ok()) }
+        Self { service, large_writes, identity: identity(cluster) }
     }
+}
+
+/// Returns the identity under which native connections belong to the librados client `cluster`.
+pub(crate) fn identity(cluster: &Cluster) -> Arc<Client> {
+    let (address, settings) = (cluster.address(), LibradosSettings(cluster.clone()).settings());
+    Client::new(SocketAddr::new(address.ip(), address.port()), address.nonce(), settings.ok())
 }
 
 /// The native reads of one served image.

@@ -34,6 +34,8 @@ pub enum Command {
     KillSession(u16),
     /// `lu ls`
     Units,
+    /// `native prove`
+    NativeProve,
     /// `native status`
     NativeStatus,
     /// `dump_ops_in_flight`
@@ -135,6 +137,12 @@ const COMMANDS: &[Row] = &[
     row("help", &[], "list available commands", |_| Ok(Command::Help)),
     row("log reopen", &[], "reopen the log file", |_| Ok(Command::ReopenLog)),
     row("lu ls", &[], "list logical units and their state on this daemon", |_| Ok(Command::Units)),
+    row(
+        "native prove",
+        &[],
+        "test whether the blocklist covers native reads, by blocklisting a throwaway client",
+        |_| Ok(Command::NativeProve),
+    ),
     row(
         "native status",
         &[],

@@ -57,6 +57,7 @@ CAUSES = (
     # Not produced: a start without threads or memory, which Ceph's libraries usually abort on before the daemon can report it.
     Cause("LUS_DAEMON_FULL", "no file descriptors to start", DAEMONS, "no_room_to_start"),
     Cause("LUS_DAEMON_NATIVE", "the keyring is gone", "qa/checks/native-reads", "failing"),
+    Cause("LUS_DAEMON_NATIVE", "the fence proof has failed", "qa/checks/native-proof", "no_fence"),
     Cause("LUS_DAEMON_OPTION", "an unknown option", HEALTH, "misspelled"),
     Cause("LUS_DAEMON_OPTION", "no right to read the configuration", DAEMONS, "badly_set_up"),
     Cause("LUS_DAEMON_OPTION", "a short watch timeout", HEALTH, "check_watch_timeout"),

@@ -1,9 +1,11 @@
 """Disks with known content, and the daemons' view of native reads, for the checks `native-*`."""
 
 import contextlib
+import json
 import os
 import pathlib
 import random
+import re
 import subprocess
 import time
 from collections.abc import Iterator, Mapping, Sequence
@@ -83,6 +85,18 @@ def set_paths(cluster: clusters.Cluster, paths: str, id_: str = "a") -> None:
 
 def ceph(cluster: clusters.Cluster, *words: object) -> str:
     return health.tool(cluster, "ceph", *words)
+
+
+def prove(cluster: clusters.Cluster) -> list[str]:
+    """Runs `native prove` on lus.a, and returns the result for each release."""
+    proofs = json.loads(ceph(cluster, "daemon", admin_socket(cluster, "a"), "native", "prove"))
+    qa.say(f"native prove: {proofs}")
+    return [proof["result"] for proof in proofs]
+
+
+def blocklist(cluster: clusters.Cluster) -> set[str]:
+    """Returns the blocklisted addresses."""
+    return set(re.findall(r"(?m)^\S+:\d+/\d+", ceph(cluster, "osd", "blocklist", "ls")))
 
 
 @contextlib.contextmanager

@@ -19,7 +19,6 @@ use lusd_common::clock;
 use lusd_completion::Errno;
 use lusd_rados::address::EntityAddress;
 use lusd_rados::encoding::DecodeError;
-use lusd_rados::features::is_accepted_release;
 use lusd_rados::msgr::Mode;
 use lusd_rados::osd::{self, Event, Session};
 use lusd_rados::osdmap::OsdMap;
@@ -31,7 +30,9 @@ use super::in_flight::{InFlight, Lost, PendingRead};
 use super::suspensions::{SUSPENSION, Suspensions};
 use super::{Driver, socket};
 use crate::counters::Reason;
-use crate::service::{Client, ClusterView, Paths, Request, random};
+use crate::hooks;
+use crate::proof::Release;
+use crate::service::{Client, ClusterView, ObjectRead, Request, Service, random};
 
 /// Reads from this length on are sparse. It is the default of librbd's `rbd_sparse_read_threshold_bytes`.
 const SPARSE_MIN_BYTES: u32 = 64 << 10;
@@ -56,6 +57,8 @@ struct SentRead {
 struct Open {
     session: Session,
     modes: Vec<Mode>,
+    /// The release of the OSD, from the first read after the handshake on.
+    release: Option<Arc<Release>>,
     since: Instant,
     task: AbortHandle,
 }
@@ -120,7 +123,7 @@ impl Connection {
             random,
         });
         let task = tokio::task::spawn_local(socket::run(driver.clone(), this.clone(), peer)).abort_handle();
-        connection.open = Some(Open { session, modes, since: clock::now(), task });
+        connection.open = Some(Open { session, modes, release: None, since: clock::now(), task });
     }
 
     pub(super) fn session(&mut self) -> Option<&mut Session> {
@@ -146,18 +149,30 @@ impl Connection {
     }
 
     /// Queues a read. The socket's task runs after the submitting task, so one write carries all reads of a batch.
-    pub(super) fn send(&mut self, op: &osd::Read<'_>, request: Request, paths: Paths) -> Result<(), Reason> {
+    pub(super) fn send(
+        &mut self,
+        service: &Service,
+        read: &ObjectRead<'_>,
+        op: &osd::Read<'_>,
+        request: Request,
+    ) -> Result<(), Reason> {
         self.last_used = clock::now();
-        let session = self.open.as_mut().map(|open| &mut open.session);
-        let Some(session) = session.filter(|session| session.is_ready()) else {
+        let Some(Open { session, release, .. }) = self.open.as_mut().filter(|open| open.session.is_ready())
+        else {
             return Err(if self.backoff == RECONNECT {
                 Reason::NotConnected
             } else {
                 Reason::OsdUnreachable
             });
         };
-        // Ceph does not promise that a fence covers these connections, so an untested release gets reads only on request.
-        if !session.peer_features().is_some_and(|offered| is_accepted_release(offered, paths.ceph_21)) {
+        if release.is_none() {
+            let features = session.peer_features().map(|offered| hooks::features(self.osd, offered));
+            *release = features.and_then(|features| service.proofs.release(features, read));
+        }
+        // Ceph does not promise that a fence covers these connections, so an unknown release needs a proof.
+        let (release, paths) = (release.as_ref().ok_or(Reason::NotConnected)?, service.paths());
+        if !release.admits(paths) {
+            release.note_refusal(read, paths, self.last_used);
             return Err(Reason::OsdUnsupported);
         }
         self.suspensions.admit(op.pg, self.last_used)?;
