@@ -10,6 +10,7 @@ pub enum OwnerNote {
     /// The ID of the LU as which the image has been served.
     ServedAs,
     /// The address of a client outside LUS that has agreed to release the lock, and that librbd may therefore evict.
+    /// A space and the time of the request follow, in microseconds since the Unix epoch.
     Releasing,
     /// Present while the object map is being repaired after an interrupted rollback.
     RepairingMap,

@@ -250,12 +250,38 @@ async fn fence_of_a_client_that_freezes_after_agreeing_to_unlock_is_recorded() {
     assert!(world.map().fenced_at(&locker.parse().unwrap()).is_some());
 }
 
+/// Leaves the note of a daemon that is asking `locker` for the lock.
+fn note_request(world: &World, locker: &str) {
+    let note = format!("{locker} {}", world.sim.timestamp().0);
+    world.rados.state().images[0].notes.0.push((OwnerNote::Releasing, note));
+}
+
+#[tokio::test(flavor = "local", start_paused = true)]
+async fn client_whose_eviction_may_have_expired_while_no_daemon_ran_is_fenced() {
+    for (outage, is_lock_broken, is_fenced) in [(700, true, true), (700, false, true), (60, true, false)] {
+        let Handover { world, locker, .. } = Handover::start(None).await;
+        note_request(&world, &locker);
+        for node in world.nodes() {
+            world.inject(&node, ProcessFault::Crash { restart: outage * SECOND });
+        }
+        world.rados.state().images[0].lock.take_if(|_| is_lock_broken);
+        sleep((outage + 60) * SECOND).await;
+        assert!(world.nodes().iter().filter_map(|node| node.daemon()).any(|daemon| daemon.serves(0)));
+        assert_eq!(
+            world.rados.state().is_fenced_permanently(&locker, world.sim.now()),
+            is_fenced,
+            "{outage} s"
+        );
+        assert_eq!(world.map().fenced_at(&locker.parse().unwrap()).is_some(), is_fenced, "{outage} s");
+    }
+}
+
 #[tokio::test(flavor = "local", start_paused = true)]
 async fn next_owner_records_the_short_fence_that_a_crashed_daemon_has_left() {
     for is_lock_broken in [true, false] {
         let Handover { world, owner, locker } = Handover::start(None).await;
         world.external_client().blocklist_add(&locker, 3600 * SECOND).await;
-        world.rados.state().images[0].notes.0.push((OwnerNote::Releasing, locker.clone()));
+        note_request(&world, &locker);
         world.inject(&owner.node, ProcessFault::Crash { restart: 5 * SECOND });
         world.rados.state().images[0].lock.take_if(|_| is_lock_broken);
         sleep(30 * SECOND).await;

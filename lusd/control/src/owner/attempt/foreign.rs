@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use lus_map::ClientAddr;
+use lus_map::{ClientAddr, Timestamp};
 use lusd_ceph::{Errno, Error, Maintenance, OwnerNote, OwnerNotes};
 use tracing::{info, warn};
 
@@ -17,6 +17,10 @@ use crate::rados::fencer::FenceError;
 
 /// Poll interval while waiting for a client outside LUS to release the exclusive lock.
 const FOREIGN_POLL: Duration = Duration::from_millis(50);
+
+/// After this time, the blocklist may no longer show that librbd has evicted a client. Ceph's default of an hour can be
+/// lowered, and the daemons' clocks can differ.
+const EVICTION_TRACE: Duration = Duration::from_secs(600);
 
 impl Attempt<'_> {
     /// Classifies the lock holder `addr`, which does not belong to LUS.
@@ -46,10 +50,10 @@ impl Attempt<'_> {
     /// Brings the notes up to date for an LU that is about to be served.
     pub(super) async fn update_notes(&self, notes: &OwnerNotes) -> Result<(), AcquireError> {
         let header = self.image()?.header();
-        if let Some(addr) = notes.get(OwnerNote::Releasing) {
+        if let Some(note) = notes.get(OwnerNote::Releasing) {
             // The map learns of a fence in the background, so the note of an evicted client stays for the next owner.
             if self.extend_eviction(notes).await?.is_none() {
-                tolerate_full_pool(header.remove_note(OwnerNote::Releasing, addr).await)?;
+                tolerate_full_pool(header.remove_note(OwnerNote::Releasing, note).await)?;
             }
         }
         if !self.was_served(notes) {
@@ -63,7 +67,8 @@ impl Attempt<'_> {
         self.admission = Admission::default();
         let header = self.image()?.header();
         if let Some(addr) = &locker.addr {
-            tolerate_full_pool(header.set_note(OwnerNote::Releasing, addr.as_str()).await)?;
+            let note = format!("{addr} {}", self.shared.store.origin().when.0);
+            tolerate_full_pool(header.set_note(OwnerNote::Releasing, &note).await)?;
         }
         if header.request_lock().await? {
             info!(client = %locker.client, "a client outside LUS has agreed to release the exclusive lock");
@@ -77,16 +82,33 @@ impl Attempt<'_> {
     /// If a client agrees to release the lock and then stops responding, librbd blocklists it for only an hour. Records
     /// that fence in the map, so that the leader renews it, even if the daemon that evicted the client has crashed. Returns
     /// the client, unless the map had its fence already.
+    ///
+    /// If no daemon has looked for a long time, that entry may have expired. A client that does not watch the image any more
+    /// is then fenced, because it may only be frozen.
     async fn extend_eviction(&self, notes: &OwnerNotes) -> Result<Option<ClientAddr>, AcquireError> {
-        let addr = notes.get(OwnerNote::Releasing).and_then(|addr| addr.parse::<ClientAddr>().ok());
-        let Some(addr) = addr.filter(|addr| self.shared.maps.borrow().fenced_at(addr).is_none()) else {
+        let asked = notes.get(OwnerNote::Releasing).and_then(parse_releasing);
+        let Some((addr, since)) =
+            asked.filter(|(addr, _)| self.shared.maps.borrow().fenced_at(addr).is_none())
+        else {
             return Ok(None);
         };
-        if !self.shared.control.blocklist().await.map_err(FenceError::from)?.contains_key(&addr) {
+        let is_listed = self.shared.control.blocklist().await.map_err(FenceError::from)?.contains_key(&addr);
+        if !is_listed
+            && (since.distance(self.shared.store.origin().when) < EVICTION_TRACE
+                || self.image()?.header().watchers().await?.iter().any(|watcher| watcher == addr.as_str()))
+        {
             return Ok(None);
         }
         let fenced = self.shared.fencer.fence(&addr).await?;
         self.record_fence(&self.shared.maps.borrow(), fenced);
+        if !is_listed {
+            warn!(client = %addr, "fenced a client outside LUS whose eviction may have expired");
+            self.client.wait_for_latest_osdmap().await?;
+            if self.facts.acquired {
+                // The client may have changed the object map after librbd has loaded it.
+                return Err(AcquireError::LockTaken);
+            }
+        }
         Ok(Some(addr))
     }
 
@@ -126,6 +148,12 @@ impl Attempt<'_> {
         }
         Ok(())
     }
+}
+
+/// Parses the note [`OwnerNote::Releasing`].
+fn parse_releasing(note: &str) -> Option<(ClientAddr, Timestamp)> {
+    let (addr, since) = note.split_once(' ')?;
+    Some((addr.parse().ok()?, Timestamp(since.parse().ok()?)))
 }
 
 /// A disk is served in a full pool too.
