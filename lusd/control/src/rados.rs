@@ -179,6 +179,9 @@ pub trait ImageSnapshots: Send + Sync + 'static {
     /// Creates a snapshot.
     fn create<'a>(&'a self, name: &'a str) -> Boxed<'a, Result<(), Error>>;
 
+    /// Records for the image's mirrors that a group's snapshot was taken within its hold.
+    fn record_held<'a>(&'a self, name: &'a str) -> Boxed<'a, Result<(), Error>>;
+
     /// Returns whether a write that is submitted once a snapshot is listed stays out of it, although `create` still runs.
     fn is_fixed_once_listed(&self) -> bool;
 
@@ -256,6 +259,11 @@ pub trait Header: Send + Sync + 'static {
     /// Returns the ids of the image's ancestors at the time it was opened.
     fn ancestors(&self) -> Vec<String> {
         Vec::new()
+    }
+
+    /// Returns a key that images share if they are in one pool, and were opened with the same chain of parents.
+    fn lineage(&self) -> String {
+        String::new()
     }
 
     /// Checks whether the image's parents, pools or options have changed since it was opened. Returns `None` if no

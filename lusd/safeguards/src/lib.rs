@@ -3,6 +3,7 @@
 //! - `mirror_guard` delays the removal of a snapshot that rbd-mirror still needs.
 //! - `resync` marks an image whose copy at another site may be wrong.
 //! - `stamp` sends the time of each mirror snapshot to the other site.
+//! - `confirmed` tells the other site which group snapshots are from one moment.
 //! - `protection` tells whether a primary has a dependable and recent copy.
 //! - `promotion` promotes a copy so that its data is from one known moment.
 //! - `direct_copy_up` creates a clone's objects before a flatten or a write could lose them.
@@ -11,6 +12,7 @@
 //! about Ceph.
 #![forbid(unsafe_code)]
 
+mod confirmed;
 mod direct_copy_up;
 mod mirror_guard;
 mod promotion;
@@ -18,6 +20,7 @@ mod protection;
 mod resync;
 mod stamp;
 
+pub use confirmed::confirm_group_snapshot;
 pub use direct_copy_up::{copy_up_all, copy_up_directly};
 pub use mirror_guard::{MirrorWait, mirror_wait, remove_unless_mirror_needs};
 pub use promotion::{CopyState, DataState, MirroredImage, UNVERIFIED_KEY, record_arrival};

@@ -26,6 +26,7 @@ use lusd_ceph::{
 use tokio::time::{Instant, sleep, timeout};
 
 use self::plan::Plan;
+use crate::confirmed::{CONFIRMED_KEY, is_confirmed};
 use crate::mirror_guard::sync_point;
 use crate::resync::{RESYNC_KEY, resync_mark};
 use crate::stamp::{STAMP_KEY, Stamp, stamp};
@@ -194,7 +195,7 @@ impl MirroredImage {
         // The stamp comes last, so that it is at least as new as the snapshots.
         let (history, header) = (
             pool.mirror_history(id).await?,
-            pool.image_header(id, &[STAMP_KEY, RESYNC_KEY, UNVERIFIED_KEY]).await?,
+            pool.image_header(id, &[STAMP_KEY, RESYNC_KEY, UNVERIFIED_KEY, CONFIRMED_KEY]).await?,
         );
         let mut image = Self {
             pool: pool.clone(),
@@ -249,6 +250,11 @@ impl MirroredImage {
         };
         let is_sound = (data.is_certain() || data == DataState::Mixed) && self.defect().is_none();
         if is_sound { plan::transferred_snapshots(&self.history.entries) } else { Vec::new() }
+    }
+
+    /// Whether the owner is known to have taken this member's snapshot of a group while it held the image's I/O.
+    pub fn has_confirmed(&self, snapshot: &str) -> bool {
+        is_confirmed(&self.header, snapshot)
     }
 
     /// Whether another tool has promoted the image, so that it may mix the data of two points in time.

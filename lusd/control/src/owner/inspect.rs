@@ -4,7 +4,8 @@
 //! grandparent, whose snapshot may then be removed. An inspection runs
 //!
 //! * before the image is served, periodically, and after each change of its own header;
-//! * every [`GRANDCHILD_INTERVAL`] if its parent is a clone, because no daemon sees the flatten of a parent that is not served;
+//! * every [`GRANDCHILD_INTERVAL`] if its parent is a clone, because no daemon sees the flatten of a parent that is not served.
+//!   The clones of one snapshot share this [`SharedPoll`]. A watch would make the parent's own commands wait for a dead daemon;
 //! * on [`Request::ReopenClones`], which `lus` sends after a flatten and before it removes a snapshot. The owner of a parent sends it
 //!   after a plain `rbd flatten`.
 
@@ -45,6 +46,29 @@ struct Entry {
     image_id: String,
     ancestors: Vec<String>,
     rechecks: mpsc::Sender<Recheck>,
+    poll: Option<Arc<SharedPoll>>,
+}
+
+/// The periodic inspection of the clones that have one [lineage](Header::lineage). Any of them takes each turn, and has
+/// the others inspected if it is stale.
+struct SharedPoll {
+    lineage: String,
+    next_turn: Mutex<Instant>,
+}
+
+impl SharedPoll {
+    /// Waits until the caller has taken a turn. Cancel-safe.
+    async fn take_turn(&self) {
+        loop {
+            let due = *self.next_turn.lock();
+            sleep_until(due).await;
+            let mut next_turn = self.next_turn.lock();
+            if *next_turn == due {
+                *next_turn = Instant::now() + GRANDCHILD_INTERVAL;
+                return;
+            }
+        }
+    }
 }
 
 /// The cloned RBD images that this daemon serves, by LU.
@@ -65,6 +89,29 @@ impl ServedClones {
     /// Reopens the clone with this image id unconditionally. Returns any failure with its reason.
     pub async fn reopen(&self, image_id: &str) -> Vec<(LuId, String)> {
         self.recheck(|entry| entry.image_id == image_id, true).await
+    }
+
+    /// Registers a clone. Returns its poll if its parent is a clone too.
+    fn register(&self, lu: LuId, mut entry: Entry, lineage: String) -> Option<Arc<SharedPoll>> {
+        let mut entries = self.entries();
+        let poll = (entry.ancestors.len() > 1).then(|| {
+            let known =
+                entries.values().filter_map(|it| it.poll.as_ref()).find(|it| it.lineage == lineage).cloned();
+            known.unwrap_or_else(|| Arc::new(SharedPoll { lineage, next_turn: Mutex::new(Instant::now()) }))
+        });
+        entry.poll.clone_from(&poll);
+        entries.insert(lu, entry);
+        poll
+    }
+
+    /// Has the clones that share `poll` inspected, and does not wait for that.
+    fn recheck_siblings(&self, poll: &Arc<SharedPoll>) {
+        for entry in
+            self.entries().values().filter(|it| it.poll.as_ref().is_some_and(|it| Arc::ptr_eq(it, poll)))
+        {
+            // A full queue causes an inspection anyway.
+            let _ = entry.rechecks.try_send(Recheck { force: false, failed: oneshot::channel().0 });
+        }
     }
 
     async fn recheck(&self, wanted: impl Fn(&Entry) -> bool, force: bool) -> Vec<(LuId, String)> {
@@ -96,8 +143,8 @@ pub(super) struct Inspector {
     lu: Arc<Lu>,
     header: Arc<dyn Header>,
     has_parent: bool,
-    /// For a clone of a clone, the time of the next inspection.
-    next_poll: Option<Instant>,
+    /// Set for a clone of a clone.
+    poll: Option<Arc<SharedPoll>>,
     rechecks: mpsc::Receiver<Recheck>,
     /// The requests that are waiting for the running check of whether the image has to be reopened.
     waiting: Vec<Recheck>,
@@ -114,25 +161,13 @@ impl Inspector {
         let (sender, rechecks) = mpsc::channel(QUEUE);
         let ancestors = header.ancestors();
         let has_parent = !ancestors.is_empty();
-        let next_poll = (ancestors.len() > 1).then(Instant::now);
+        let mut poll = None;
         if let (true, Backend::Rbd { image_id, .. }) = (has_parent, &lu.backend) {
-            shared
-                .clones
-                .entries()
-                .insert(lu.id, Entry { image_id: image_id.clone(), ancestors, rechecks: sender });
+            let entry = Entry { image_id: image_id.clone(), ancestors, rechecks: sender, poll: None };
+            poll = shared.clones.register(lu.id, entry, header.lineage());
         }
         let (shared, lu) = (shared.clone(), Arc::new(lu.clone()));
-        Self {
-            shared,
-            lu,
-            header,
-            has_parent,
-            next_poll,
-            rechecks,
-            waiting: Vec::new(),
-            running: None,
-            due: None,
-        }
+        Self { shared, lu, header, has_parent, poll, rechecks, waiting: Vec::new(), running: None, due: None }
     }
 
     /// Checks, before a clone is served, whether its chain of parents has changed since it was opened. This covers
@@ -168,12 +203,17 @@ impl Inspector {
                 }
                 self.waiting.clear();
             }
+            let mut turn = None;
             if self.due.is_none() {
-                let next_poll = self.next_poll.filter(|_| self.has_parent);
+                let poll = self.poll.clone().filter(|_| self.has_parent);
+                let own_turn = async {
+                    poll.as_ref()?.take_turn().await;
+                    poll.clone()
+                };
                 tokio::select! {
                     biased;
                     Some(first) = self.rechecks.recv() => self.waiting.push(first),
-                    () = sleep_until(next_poll.unwrap_or_else(Instant::now)), if next_poll.is_some() => {}
+                    Some(poll) = own_turn => turn = Some(poll),
                     else => return std::future::pending().await,
                 }
             }
@@ -183,8 +223,18 @@ impl Inspector {
             if self.waiting.iter().any(|recheck| recheck.force) {
                 return;
             }
-            self.next_poll = self.next_poll.map(|_| Instant::now() + GRANDCHILD_INTERVAL);
-            let inspection = self.header.inspect(self.due.take().unwrap_or(true));
+            let shared = self.shared.clone();
+            let inspection =
+                self.header.inspect(self.due.take().unwrap_or(true)).map(|inspection| async move {
+                    let result = inspection.await;
+                    // A clone that has failed or lost its parent proves nothing about the others.
+                    if let Some(poll) =
+                        turn.filter(|_| !matches!(&result, Ok(it) if it.has_parent && !it.is_stale))
+                    {
+                        shared.clones.recheck_siblings(&poll);
+                    }
+                    result
+                });
             self.running = inspection.map(lusd_common::crash_context::inherit).map(tokio::spawn);
         }
     }
@@ -223,5 +273,38 @@ impl Drop for Inspector {
         if let Some(running) = &self.running {
             running.abort();
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::timeout;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn clones_of_one_lineage_share_the_turns_and_their_findings() {
+        let clones = ServedClones::default();
+        let [mut one, mut two, mut other] = [(1, "x"), (2, "x"), (3, "y")].map(|(id, lineage)| {
+            let (rechecks, queue) = mpsc::channel(QUEUE);
+            let entry =
+                Entry { image_id: id.to_string(), ancestors: vec![String::new(); 2], rechecks, poll: None };
+            (clones.register(LuId(uuid::Uuid::from_u128(id)), entry, lineage.to_owned()).unwrap(), queue)
+        });
+        let turns = async |poll: &SharedPoll| {
+            let mut turns = 0;
+            let take = async {
+                loop {
+                    poll.take_turn().await;
+                    turns += 1;
+                }
+            };
+            timeout(GRANDCHILD_INTERVAL * 19 / 2, take).await.unwrap_err();
+            turns
+        };
+        let (first, second, third) = tokio::join!(turns(&one.0), turns(&two.0), turns(&other.0));
+        assert_eq!((first + second, third), (10, 10));
+        clones.recheck_siblings(&one.0);
+        assert_eq!([&mut one, &mut two, &mut other].map(|it| it.1.try_recv().is_ok()), [true, true, false]);
     }
 }

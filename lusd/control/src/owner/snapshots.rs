@@ -41,6 +41,8 @@ const LISTED_POLL: Duration = Duration::from_millis(100);
 /// A large image is polled from the start, at this interval. Soon after the entry appears, the OSDs walk the members'
 /// object maps, and a header in the same placement group as one of them cannot be read for seconds.
 const LISTED_POLL_LARGE: Duration = Duration::from_millis(20);
+/// How long a group's snapshot waits for its record in the image's header. The snapshot is valid without that.
+const RECORD_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of queued steps per LU.
 const QUEUE: usize = 8;
 /// How long health reports a refused snapshot if no other snapshot follows.
@@ -323,6 +325,13 @@ impl Steps {
             self.confirm().await
         }
         .await;
+        if job.is_group && result.is_ok() {
+            let recorded =
+                timeout_at(Instant::now() + RECORD_TIMEOUT, self.image.record_held(&snapshot)).await;
+            if !matches!(recorded, Ok(Ok(()))) {
+                warn!(snapshot, ?recorded, "cannot record the snapshot for a second site");
+            }
+        }
         match &result {
             Ok(_) => info!(snapshot, "snapshot created"),
             Err(why) => warn!(snapshot, "snapshot failed: {why}"),

@@ -391,6 +391,10 @@ impl ImageSnapshots for CephSnapshots {
         })
     }
 
+    fn record_held<'a>(&'a self, name: &'a str) -> Boxed<'a, Result<(), Error>> {
+        Box::pin(lusd_safeguards::confirm_group_snapshot(&self.pool, self.image.id(), name))
+    }
+
     fn is_fixed_once_listed(&self) -> bool {
         // A journal's replay puts every write into a snapshot that precedes the journal's record of the snapshot's end.
         lusd_ceph::snapshots_exclude_blocked_writes() && !self.space.is_journaled()
@@ -565,6 +569,10 @@ impl Header for CephHeader {
 
     fn ancestors(&self) -> Vec<String> {
         self.chain.ancestors.iter().map(|ancestor| ancestor.link.image_id.clone()).collect()
+    }
+
+    fn lineage(&self) -> String {
+        format!("{} {:?}", self.pool.id(), self.chain.ancestors)
     }
 
     fn inspect(&self, header_changed: bool) -> Option<Boxed<'static, Result<Inspection, Error>>> {

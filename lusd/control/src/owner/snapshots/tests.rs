@@ -20,6 +20,7 @@ struct Image {
     /// The time that a creation still takes once the snapshot is listed.
     object_map_delay: Arc<Mutex<Duration>>,
     snapshots: Arc<Mutex<BTreeSet<String>>>,
+    recorded: Arc<Mutex<Vec<String>>>,
     has_lost_lock: Arc<AtomicBool>,
     has_old_librbd: Arc<AtomicBool>,
 }
@@ -37,6 +38,11 @@ impl ImageSnapshots for Image {
 
     fn is_in_use<'a>(&'a self, name: &'a str) -> Boxed<'a, Result<Option<bool>, Error>> {
         Box::pin(async move { Ok(self.snapshots.lock().get(name).map(|_| false)) })
+    }
+
+    fn record_held<'a>(&'a self, name: &'a str) -> Boxed<'a, Result<(), Error>> {
+        self.recorded.lock().push(name.to_owned());
+        Box::pin(async { Ok(()) })
     }
 
     fn is_fixed_once_listed(&self) -> bool {
@@ -235,4 +241,14 @@ async fn handover_stops_waiting_for_a_hung_snapshot_and_its_late_completion_is_n
     assert_eq!((worker.stop().await, start.elapsed()), (Err(SnapshotHung), HUNG_AFTER));
     owner.unit.lost(LuEpoch(1), false);
     assert!(!is_done(created).await && owner.snapshots() == 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_a_snapshot_within_the_io_pause_is_recorded_for_a_second_site() {
+    for (delay_ms, recorded) in [(1000, 1), (5000, 0)] {
+        let (owner, _worker) = Owner::start(delay_ms);
+        assert!(is_done(owner.send(Hold, "s")).await);
+        is_done(owner.send(Create, "s")).await;
+        assert_eq!((owner.snapshots(), owner.image.recorded.lock().len()), (1, recorded));
+    }
 }

@@ -2,7 +2,8 @@
 //!
 //! Each disk has its own transfers, so after the loss of a site the members have data from different moments. The catalog of
 //! group snapshots stays at the lost site, so only the names of the members' snapshots show which ones belong together. A failed
-//! attempt whose snapshots were mirrored before their removal looks the same, unless it was repeated under its name.
+//! attempt whose snapshots were mirrored before their removal lacks the record of an owner. So do the snapshots of
+//! daemons before 0.10, and of journaled images.
 
 use std::fmt;
 
@@ -23,6 +24,8 @@ pub(super) struct RecoveryPoint {
     name: String,
     /// The group snapshot, or `None` if the members have none in common.
     snapshot: Option<String>,
+    /// Whether every member has recorded that the snapshot is from one moment.
+    confirmed: bool,
     /// Only a scheduled snapshot has its time in its name.
     time: Option<Timestamp>,
     /// The command for each member.
@@ -36,11 +39,17 @@ impl fmt::Display for RecoveryPoint {
             return f.write_str(", and no group snapshot is known to be complete on all of them");
         };
         let time = self.time.map(|time| format!(" of {time}")).unwrap_or_default();
+        let (kind, doubt) = match self.confirmed {
+            true => (" successful", ""),
+            false => (
+                "",
+                "; it is from one moment unless its creation failed, which only the other site has recorded",
+            ),
+        };
         write!(
             f,
-            "; the newest snapshot that all have is '{}'{time}; it is from one moment unless its creation failed, which only \
-             the other site has recorded; to return to it and discard all later writes, after lus map enable and before the \
-             hosts connect, run: {}",
+            "; the newest{kind} snapshot that all have is '{}'{time}{doubt}; to return to it and discard all later writes, \
+             after lus map enable and before the hosts connect, run: {}",
             printable(snapshot),
             self.rollback.join(" && ")
         )
@@ -70,7 +79,9 @@ fn recovery_point(map: &LusMap, group: &DiskGroup, disks: &[MirroredDisk]) -> Op
         )
     }));
     let name = group.name.to_string();
-    let common = newest_common(&name, &snapshots);
+    let is_confirmed =
+        |snapshot: &str| members.iter().flatten().all(|disk| disk.image.has_confirmed(snapshot));
+    let common = newest_common(&name, &snapshots, is_confirmed);
     let rollback = common.iter().flat_map(|(image_snapshot, _)| {
         let command = move |id| {
             command!("lus lu snap rollback {} {} --yes-i-really-mean-it", map.lu_name(id), image_snapshot)
@@ -79,6 +90,7 @@ fn recovery_point(map: &LusMap, group: &DiskGroup, disks: &[MirroredDisk]) -> Op
     });
     Some(RecoveryPoint {
         rollback: rollback.collect(),
+        confirmed: common.is_some_and(|(image_snapshot, _)| is_confirmed(image_snapshot)),
         snapshot: common.map(|(_, snapshot)| snapshot.to_owned()),
         time: common
             .and_then(|(_, name)| Timestamp::from_compact(name.strip_prefix("auto-")?.rsplit_once('-')?.1)),
@@ -87,13 +99,21 @@ fn recovery_point(map: &LusMap, group: &DiskGroup, disks: &[MirroredDisk]) -> Op
 }
 
 /// Returns the name of the members' snapshots, and that of their group snapshot. Each list is sorted oldest first.
-fn newest_common<'a>(group: &str, snapshots: &[Vec<&'a str>]) -> Option<(&'a str, &'a str)> {
+/// A confirmed snapshot takes precedence over newer ones.
+fn newest_common<'a>(
+    group: &str,
+    snapshots: &[Vec<&'a str>],
+    is_confirmed: impl Fn(&str) -> bool,
+) -> Option<(&'a str, &'a str)> {
     let (first, others) = snapshots.split_first()?;
-    first.iter().rev().filter(|name| others.iter().all(|names| names.contains(name))).find_map(|name| {
-        let snapshot = group_snapshot(group, name)?;
-        // At most one of the attempts with one name has succeeded, and nothing here shows which.
-        let is_rival = |other: &&str| other != name && group_snapshot(group, other) == Some(snapshot);
-        (!snapshots.iter().flatten().any(is_rival)).then_some((*name, snapshot))
+    let common = first.iter().rev().filter(|name| others.iter().all(|names| names.contains(name)));
+    let mut common = common.filter_map(|name| Some((*name, group_snapshot(group, name)?)));
+    common.clone().find(|(name, _)| is_confirmed(name)).or_else(|| {
+        common.find(|(name, snapshot)| {
+            // At most one of the attempts with one name has succeeded, and nothing here shows which.
+            let is_rival = |other: &&str| other != name && group_snapshot(group, other) == Some(*snapshot);
+            !snapshots.iter().flatten().any(is_rival)
+        })
     })
 }
 
@@ -105,7 +125,17 @@ fn group_snapshot<'a>(group: &str, name: &'a str) -> Option<&'a str> {
 
 #[cfg(test)]
 mod tests {
-    use super::newest_common;
+    fn newest_common<'a>(group: &str, snapshots: &[Vec<&'a str>]) -> Option<(&'a str, &'a str)> {
+        super::newest_common(group, snapshots, |_| false)
+    }
+
+    #[test]
+    fn newer_attempt_that_is_not_confirmed_does_not_count() {
+        let (old, failed) = ("db.old.00000000002a", "db.new.00000000002b");
+        let both = [vec![old, failed], vec![old, failed]];
+        assert_eq!(super::newest_common("db", &both, |name| name == old), Some((old, "old")));
+        assert_eq!(super::newest_common("db", &both, |_| true), Some((failed, "new")));
+    }
 
     #[test]
     fn only_a_snapshot_of_the_group_that_every_member_has_counts() {
