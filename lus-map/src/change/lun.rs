@@ -66,7 +66,9 @@ pub fn map(map: &LusMap, origin: &Origin, request: &MapLun, logins: &Logins) -> 
                 let (lu, target, lun) = (request.lu.clone(), request.target.clone(), mapping.lun);
                 return Err(Refusal::AccessDiffers { lu, target, lun, read_only: mapping.read_only });
             }
-            let message = format!("logical unit '{}' already mapped as LUN {}", request.lu, mapping.lun);
+            let whom = for_host(request.host.as_ref());
+            let message =
+                format!("logical unit '{}' already mapped as LUN {}{whom}", request.lu, mapping.lun);
             return Ok(Change::Already { message });
         }
         return Err(Refusal::AlreadyMapped {
@@ -108,10 +110,19 @@ pub fn map(map: &LusMap, origin: &Origin, request: &MapLun, logins: &Logins) -> 
     replace(&mut draft, map, &mapping);
     let host = request.host.as_ref().map(|host| format!(" --host {host}")).unwrap_or_default();
     let (option, word) = if request.read_only { (" --read-only", ", read-only") } else { ("", "") };
+    let whom = for_host(request.host.as_ref());
     draft.finish(
         format!("lun map {} {} --lun {lun}{host}{option}", request.target, request.lu),
-        format!("logical unit '{}' mapped as LUN {lun} of target '{}'{word}", request.lu, request.target),
+        format!(
+            "logical unit '{}' mapped as LUN {lun} of target '{}'{word}{whom}",
+            request.lu, request.target
+        ),
     )
+}
+
+/// The end of a message about the mapping of one host.
+fn for_host(host: Option<&Iqn>) -> String {
+    host.map(|host| format!(" for host '{host}'")).unwrap_or_default()
 }
 
 /// A request for a LUN number.
@@ -263,8 +274,11 @@ pub fn unmap(map: &LusMap, origin: &Origin, request: &UnmapLun) -> Result<Change
     draft.finish(
         format!("lun unmap {} {} --lun {}{host}", request.target, request.lu, mapping.lun),
         format!(
-            "logical unit '{}' unmapped from LUN {} of target '{}'",
-            request.lu, mapping.lun, request.target
+            "logical unit '{}' unmapped from LUN {} of target '{}'{}",
+            request.lu,
+            mapping.lun,
+            request.target,
+            for_host(request.host.as_ref())
         ),
     )
 }

@@ -62,7 +62,7 @@ use crate::cli::fail_if_exists::FailIfExists;
 use crate::cli::limits::LimitArgs;
 use crate::cli::options::{Really, Switch, daemon_id};
 use crate::cli::output::Reply;
-use crate::cli::size::Size;
+use crate::cli::size::{NewSize, Size};
 use crate::cluster::session::Session;
 
 const CREATE_EXAMPLES: &str = "Examples:\
@@ -96,6 +96,7 @@ const UNRESERVE_EXAMPLES: &str = "Examples:\
 const RESIZE_EXAMPLES: &str = "Examples:\
  \n    lus lu resize rbd/web1 20G\
  \n    lus lu resize rbd/web1 --size 20G\
+ \n    lus lu resize rbd/web1 +5G          each run adds 5 GiB\
  \n\nNVMe hosts see the new size at once, and iSCSI hosts after a rescan. Shrinking destroys the data beyond the new size and \
  requires --yes-i-really-mean-it.";
 
@@ -398,9 +399,9 @@ pub(crate) enum LuCommand {
         /// Logical unit to resize
         #[arg(value_name = "LU")]
         lu: LuName,
-        /// New size, such as 512M, 10G or 1T
+        /// New size, such as 512M, 10G or 1T, or +1G to add that much
         #[arg(value_name = "SIZE")]
-        size: Size,
+        size: NewSize,
         #[command(flatten)]
         really: Really,
     },
@@ -524,9 +525,18 @@ pub(crate) enum LuCommand {
 impl LuCommand {
     /// Runs the subcommand.
     pub(crate) async fn run(&self, session: &Session) -> Result<Reply> {
-        match self.plan(session).await {
-            Some(plan) => operation::run(session, operation::Work::Command(self), plan).await,
-            None => Box::pin(self.execute(session)).await,
+        // The map records an absolute size, so that resuming the command does not add the difference twice.
+        let absolute = match self {
+            Self::Resize { lu, size, .. } if size.is_relative => {
+                let size = Box::pin(resize::grown_by(session, lu, size.size)).await?.into();
+                Some(Self::Resize { lu: lu.clone(), size, really: Really { yes: false } })
+            }
+            _ => None,
+        };
+        let command = absolute.as_ref().unwrap_or(self);
+        match command.plan(session).await {
+            Some(plan) => operation::run(session, operation::Work::Command(command), plan).await,
+            None => Box::pin(command.execute(session)).await,
         }
     }
 
@@ -554,7 +564,7 @@ impl LuCommand {
             }
             Self::Migrate { lu, to: None, really, .. } => migrate::abort(session, lu, really.yes).await,
             Self::Unreserve { lu, really } => reservation::unreserve(session, lu, really.yes).await,
-            Self::Resize { lu, size, really } => resize::resize(session, lu, *size, really.yes).await,
+            Self::Resize { lu, size, really } => resize::resize(session, lu, size.size, really.yes).await,
             Self::Access { lu, access } => access::set(session, lu, *access).await,
             Self::Limit { lu, limits } => {
                 let wanted = limits.requested()?;

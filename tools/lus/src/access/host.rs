@@ -72,6 +72,13 @@ SINCE is the time since the host logged in or out, and DAEMONS are those that it
 
 The details of any problem follow the table.";
 
+const INFO_EXAMPLES: &str = "\
+Examples:
+    lus host info iqn.1994-05.com.redhat:web1
+    lus host info iqn.2026-11.com.example:store iqn.1994-05.com.redhat:web1
+
+The help of lus host ls explains the columns.";
+
 const FORGET_EXAMPLES: &str = "\
 Examples:
     lus host forget iqn.2026-11.com.example:store iqn.1994-05.com.redhat:web1 --yes-i-really-mean-it
@@ -151,6 +158,16 @@ pub(crate) enum HostCommand {
         /// Include the initiators that have logged in or were refused without having been added
         #[arg(long)]
         all: bool,
+    },
+    /// Show a host with its authentication, its paths and its LUNs
+    #[command(after_long_help = INFO_EXAMPLES, allow_missing_positional = true)]
+    Info {
+        /// Target IQN or subsystem NQN [default: all targets of the host]
+        #[arg(value_name = "IQN")]
+        target: Option<Iqn>,
+        /// IQN or NQN of the host
+        #[arg(value_name = "INITIATOR_IQN")]
+        initiator: Iqn,
     },
     /// List the open connections to a target, and the keys that they use
     #[command(after_long_help = connections::LIST_EXAMPLES)]
@@ -236,6 +253,7 @@ impl HostCommand {
             Self::Forget { target, initiator, really } => {
                 forget(session, target, initiator, really.yes).await
             }
+            Self::Info { target, initiator } => list::info(session, target.as_ref(), initiator).await,
             Self::Ls { target, all } => list::run(session, target.as_ref(), *all).await,
             Self::Portals { target, initiator, portals } => {
                 portals.set(session, target, &RestrictionScope::Host(initiator.clone())).await

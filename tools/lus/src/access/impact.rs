@@ -112,6 +112,7 @@ impl<'a> Scope<'a> {
                 | HostCommand::Limit { .. }
                 | HostCommand::Forget { .. }
                 | HostCommand::Ls { .. }
+                | HostCommand::Info { .. }
                 | HostCommand::Connections(_)
                 | HostCommand::Disconnect { .. }
                 | HostCommand::Test(_)

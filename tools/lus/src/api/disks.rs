@@ -55,7 +55,9 @@ async fn change(session: &Session, mut lu: LuName, fields: &Fields) -> Result<Ap
         Some("resize") => {
             let size = size.ok_or_else(|| Failure::invalid("the field 'size' is missing"))?;
             let note = make_current(session, vec![&mut lu], Intent::Change).await?.pop();
-            let resized = LuCommand::Resize { lu, size, really: Really { yes: false } }.run(session).await?;
+            let resized = LuCommand::Resize { lu, size: size.into(), really: Really { yes: false } }
+                .run(session)
+                .await?;
             Ok(ApiResponse::from(resized).with_warning(note))
         }
         Some("reconfigure") => {

@@ -75,6 +75,12 @@ impl Reply {
         self
     }
 
+    /// Appends `plain` to the text, and replaces the JSON.
+    #[must_use]
+    pub(crate) fn with_more_data(self, plain: &str, json: Value) -> Self {
+        Self { plain: self.plain + plain, json: Some(json), ..self }
+    }
+
     /// Adds a message for stderr.
     #[must_use]
     pub(crate) fn note(mut self, message: impl Into<String>) -> Self {

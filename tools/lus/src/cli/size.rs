@@ -50,7 +50,34 @@ impl FromStr for Size {
     }
 }
 
+/// The size after a resize: `20G`, or `+1G` for that much more.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct NewSize {
+    pub(crate) size: Size,
+    pub(crate) is_relative: bool,
+}
+
+impl From<Size> for NewSize {
+    fn from(size: Size) -> Self {
+        Self { size, is_relative: false }
+    }
+}
+
+impl FromStr for NewSize {
+    type Err = BadSize;
+
+    fn from_str(text: &str) -> Result<Self, BadSize> {
+        let added = text.trim_start().strip_prefix('+');
+        Ok(Self { size: added.unwrap_or(text).parse()?, is_relative: added.is_some() })
+    }
+}
+
 impl Size {
+    /// Returns the sum, unless it is too large.
+    pub(crate) fn checked_add(self, more: Self) -> Option<Self> {
+        self.0.checked_add(more.0).filter(|sum| *sum <= SIZE_BYTES_MAX).map(Self)
+    }
+
     /// Returns the size in bytes after checking that it is a multiple of `block_size`.
     ///
     /// # Errors

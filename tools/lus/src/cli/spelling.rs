@@ -29,7 +29,7 @@ const OPTION_ALIASES: [(&str, &[&str]); 4] = [
     ("write-bandwidth", &["write-bps"]),
 ];
 /// Advice for a word that cannot be translated. Each row has the command, which is empty for all that set a secret, and the word.
-const HINTS: [(&str, &str, &str); 10] = [
+const HINTS: [(&str, &str, &str); 9] = [
     (
         "",
         "--password",
@@ -37,7 +37,6 @@ const HINTS: [(&str, &str, &str); 10] = [
     ),
     ("host auth set", "--user", "--user is the Ceph user of this command; the name for CHAP is --chap-name"),
     ("host", "set-chap", "to set a host's secret: lus host auth set TARGET HOST --in-file FILE"),
-    ("host", "info", "to show a host: lus host ls TARGET, and lus host connections TARGET HOST"),
     ("daemon", "info", "to show the daemons: lus daemon ls; to show their disks: lus lu ls"),
     ("lu trash", "ls", "lus lu ls shows the disks in the trash too, with the state trashed"),
     ("lu ls", "--trash", "lus lu ls shows the disks in the trash too, with the state trashed"),

@@ -10,6 +10,7 @@ use super::LuCommand;
 use super::disk::Disk;
 use super::operation::Plan;
 use super::snap::SnapCommand;
+use crate::cli::size::NewSize;
 use crate::cluster::session::Session;
 
 fn with_confirmation(command: String, really: bool) -> String {
@@ -73,7 +74,7 @@ impl LuCommand {
                 Operation::AbortMigration,
                 with_confirmation(command!("lus lu migrate {} --abort", lu), really.yes),
             ),
-            Self::Resize { lu, size, really } => {
+            Self::Resize { lu, size: NewSize { size, .. }, really } => {
                 let operation =
                     if shrinks(session, lu, size.0).await { Operation::Shrink } else { Operation::Grow };
                 (lu, operation, with_confirmation(command!("lus lu resize {} {}B", lu, size.0), really.yes))

@@ -39,7 +39,11 @@ impl Disk {
         Self::of(session, map, lu).await
     }
 
-    async fn of(session: &Session, map: Arc<LusMap>, lu: Lu) -> Result<Self> {
+    /// Opens the pool of an LU of `map`.
+    ///
+    /// # Errors
+    /// As [`find`](Self::find).
+    pub(super) async fn of(session: &Session, map: Arc<LusMap>, lu: Lu) -> Result<Self> {
         let Backend::Rbd { image: spec, image_id } = lu.backend.clone() else {
             return Err(Failure::invalid(format!(
                 "logical unit {} has no image, and so no snapshots",

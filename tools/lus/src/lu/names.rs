@@ -211,14 +211,13 @@ impl LuCommand {
             | Self::Op(OpCommand::Clear { lu })
             | Self::Snap(
                 SnapCommand::Create { lu, .. }
-                | SnapCommand::Ls { lu }
                 | SnapCommand::Rm { lu, .. }
                 | SnapCommand::Purge { lu, .. }
                 | SnapCommand::Hold { lu, .. }
                 | SnapCommand::Release { lu, .. }
                 | SnapCommand::Rollback { lu, .. },
             ) => vec![lu],
-            Self::Snap(SnapCommand::Holds { lu }) => Vec::from_iter(lu),
+            Self::Snap(SnapCommand::Ls { lu } | SnapCommand::Holds { lu }) => Vec::from_iter(lu),
             Self::Create { shape, .. } => Vec::from_iter(&mut shape.like),
             Self::Clone { source, .. } => vec![&mut source.lu],
             Self::Group(GroupCommand::Add { lus, .. } | GroupCommand::Rm { lus, .. }) => Vec::from_iter(lus),

@@ -34,6 +34,25 @@ pub(super) async fn resize(session: &Session, name: &LuName, size: Size, really:
     }
 }
 
+/// Returns the size of an LU plus `more`.
+///
+/// # Errors
+/// ENOENT; EINVAL if the sum is too large.
+pub(super) async fn grown_by(session: &Session, name: &LuName, more: Size) -> Result<Size> {
+    let map = session.map_if_any().await?;
+    let lu = map.as_ref().and_then(|map| map.lu_named(name)).ok_or_else(|| no_such_lu(name))?;
+    let bytes = match &lu.backend {
+        Backend::Rbd { .. } => {
+            let disk = Disk::of_id(session, &lu.id).await?;
+            image::size(&disk.pool, &disk.image_id).await?
+        }
+        Backend::Ram { size_bytes, .. } | Backend::Null { size_bytes, .. } => *size_bytes,
+    };
+    Size(bytes)
+        .checked_add(more)
+        .ok_or_else(|| Failure::invalid(format!("{name} cannot grow by {more}: it is too large")))
+}
+
 async fn resize_rbd(session: &Session, lu: &Lu, size: Size, really: bool) -> Result<Reply> {
     let disk = Disk::of_id(session, &lu.id).await?;
     let name = disk.lu.name();

@@ -1,5 +1,7 @@
 //! `lus lu snap ...`: snapshots of an LU's image.
 
+mod list;
+
 use lus_map::SnapshotScope;
 use lus_map::snapshot_set::SnapshotSet;
 
@@ -7,7 +9,6 @@ use clap::{Args, Subcommand};
 use lus_map::advice::printable;
 use lus_map::{LuName, Timestamp, command};
 use lusd_ceph::{Errno, ImageSnapshot, MigrationState, OpenMode, SnapshotEntry};
-use serde_json::{Value, json};
 
 use super::disk::Disk;
 use super::family;
@@ -16,8 +17,6 @@ use crate::cli::error::{Failure, Kind, Result};
 use crate::cli::fail_if_exists::{FailIfExists, creation};
 use crate::cli::options::Really;
 use crate::cli::output::{Reply, count};
-use crate::cli::size::Size;
-use crate::cli::table::{Align, Column, table};
 use crate::cluster::daemons;
 use crate::cluster::session::Session;
 
@@ -70,11 +69,11 @@ pub(crate) enum SnapCommand {
         #[command(flatten)]
         if_exists: FailIfExists,
     },
-    /// List the snapshots of a logical unit
+    /// List the snapshots of a logical unit, or of all
     Ls {
-        /// Logical unit whose snapshots to list
+        /// Logical unit whose snapshots to list [default: all, with a column LU]
         #[arg(value_name = "LU")]
-        lu: LuName,
+        lu: Option<LuName>,
     },
     /// Remove a snapshot
     #[command(after_long_help = RM_EXAMPLES)]
@@ -147,7 +146,8 @@ impl SnapCommand {
             Self::Create { lu, snapshot, if_exists } => {
                 if_exists.check(Disk::find(session, lu).await?.create(session, snapshot).await?)
             }
-            Self::Ls { lu } => Ok(list(&Disk::find(session, lu).await?.snapshots().await?)),
+            Self::Ls { lu: Some(lu) } => list::of_disk(session, lu).await,
+            Self::Ls { lu: None } => list::of_all(session).await,
             Self::Rm { lu, snapshot, force } => {
                 Disk::find(session, lu).await?.remove(session, snapshot, force.yes).await
             }
@@ -371,24 +371,4 @@ impl Disk {
         }
         Ok(found)
     }
-}
-
-const COLUMNS: [Column; 4] =
-    [("NAME", Align::Left), ("SIZE", Align::Right), ("CREATED", Align::Left), ("PROTECTED", Align::Left)];
-
-fn list(snapshots: &[ImageSnapshot]) -> Reply {
-    let rows = snapshots.iter().map(|snapshot| {
-        let protected = if snapshot.protected { "yes" } else { "-" };
-        let created = Timestamp(snapshot.created_us).to_string();
-        vec![snapshot.name.clone(), Size(snapshot.size).to_string(), created, protected.to_owned()]
-    });
-    let entry = |snapshot: &ImageSnapshot| {
-        json!({
-            "name": snapshot.name,
-            "size_bytes": snapshot.size,
-            "created": Timestamp(snapshot.created_us),
-            "protected": snapshot.protected,
-        })
-    };
-    Reply::data(table(&COLUMNS, rows), snapshots.iter().map(entry).collect::<Vec<Value>>())
 }

@@ -154,3 +154,30 @@ fn cloning_a_disk_fails_with_ebusy_while_it_is_being_flattened() {
     f.lus(&format!("lu clone {template}@base {vm}")).message();
     [vm, template, gold].iter().for_each(|lu| remove(&f, lu));
 }
+
+#[test]
+fn disks_grow_by_a_relative_size_and_one_listing_has_all_their_snapshots() {
+    let f = Fixture::new();
+    let [one, two, bare] = names(["one", "two", "bare"]);
+    f.lus(&format!("lu create {one} {two} {bare} null:x 4M")).message();
+    for (lu, size) in [(one.as_str(), "+4M"), (two.as_str(), "--size +8"), ("null:x", "+1M")] {
+        assert!(f.lus(&format!("lu resize {lu} {size}")).message().contains("MiB"));
+    }
+    assert_eq!(f.lus("lu info null:x -f json").json()["size_bytes"], 5 << 20);
+    f.lus("lu resize null:x +9223372036854775807B").failure(22);
+    for lu in [&one, &two] {
+        f.lus(&format!("lu snap create {lu} s")).message();
+    }
+    let listed = f.lus("lu snap ls -f json").json();
+    let rows = listed
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|it| (it["lu"].as_str().unwrap(), it["size_bytes"].as_u64().unwrap()));
+    let mut rows = Vec::from_iter(rows);
+    rows.sort_unstable();
+    assert_eq!(rows, [(one.as_str(), 8 << 20), (two.as_str(), 12 << 20)]);
+    for lu in [&one, &two, &bare] {
+        remove(&f, lu);
+    }
+}

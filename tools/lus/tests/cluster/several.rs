@@ -27,3 +27,24 @@ fn each_name_is_handled_and_a_failure_does_not_stop_the_others() {
     assert_eq!((count("host ls iqn.t"), count("lun ls iqn.t")), (1, 0));
     run(&f, &format!("{removal} --if-exists"));
 }
+
+#[test]
+fn replies_name_each_host_and_host_info_shows_one() {
+    let f = Fixture::new();
+    run(&f, "target create iqn.t; target create iqn.u; host add iqn.t iqn.a iqn.b; host add iqn.u iqn.a");
+    run(&f, "lu create null:x null:y 1M; lun map iqn.t null:y --host iqn.b");
+    for verb in ["map", "unmap", "map"] {
+        let said = f.lus(&format!("lun {verb} iqn.t null:x --host iqn.a --host iqn.b")).message().to_owned();
+        assert!(said.contains("for host 'iqn.a'") && said.contains("for host 'iqn.b'"), "{said}");
+    }
+    for (names, targets, luns) in [("iqn.a", 2, 1), ("iqn.u iqn.a", 1, 0), ("iqn.b", 1, 2)] {
+        let info = f.lus(&format!("host info {names} -f json")).json();
+        assert_eq!(
+            ["targets", "luns"].map(|key| info[key].as_array().unwrap().len()),
+            [targets, luns],
+            "{info}"
+        );
+    }
+    assert!(f.lus("host info iqn.a").data().contains("null:x"));
+    f.lus("host info iqn.typo").failure(2);
+}

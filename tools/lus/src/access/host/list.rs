@@ -1,4 +1,4 @@
-//! `lus host ls`: one row for each host, with its authentication, its paths and its settings.
+//! `lus host ls` and `lus host info`: one row for each host, with its authentication, its paths and its settings.
 
 use lus_map::{Host, Iqn, LusMap, Timestamp};
 use serde_json::{Value, json};
@@ -6,8 +6,9 @@ use serde_json::{Value, json};
 use super::authentication::{Authentication, KnownSecrets};
 use super::format_networks;
 use super::paths::{self, HostPaths};
+use crate::access::lun::list::luns_of_host;
 use crate::access::target::no_such_target;
-use crate::cli::error::Result;
+use crate::cli::error::{Failure, Result};
 use crate::cli::output::{Reply, wrap};
 use crate::cli::table::{Align, Column, table};
 use crate::cli::terminal;
@@ -41,6 +42,30 @@ pub(super) async fn run(session: &Session, target: Option<&Iqn>, all: bool) -> R
     let mut rows = Vec::from_iter(paths?.into_iter().map(|paths| Row::new(&map, &secrets, paths)));
     rows.retain(|row| row.added.is_some() || all || target.is_none());
     Ok(reply(&map, &rows, target.is_none(), session.now()))
+}
+
+/// Shows `host` and its LUNs in `target`, or in all targets.
+///
+/// # Errors
+/// ENOENT for a missing target, and for a host that was neither added nor seen. Also fails if the login records cannot be read.
+pub(super) async fn info(session: &Session, target: Option<&Iqn>, host: &Iqn) -> Result<Reply> {
+    let unknown = || Failure::not_found(format!("no such host {host}; see: lus host ls"));
+    let map = session.map_if_any().await?.ok_or_else(unknown)?;
+    if let Some(target) = target.filter(|target| map.target(target).is_none()) {
+        return Err(no_such_target(target));
+    }
+    let (paths, secrets) = tokio::join!(paths::read(session, &map, target), KnownSecrets::read(session));
+    let own = paths?.into_iter().filter(|paths| paths.host == host.as_str());
+    let rows = Vec::from_iter(own.map(|paths| Row::new(&map, &secrets, paths)));
+    if rows.is_empty() {
+        return Err(unknown());
+    }
+    let targets = rows.iter().map(|row| row.paths.target.clone()).filter(|target| map.admits(target, host));
+    let (lun_table, luns) = luns_of_host(&map, &Vec::from_iter(targets), host);
+    let hosts = reply(&map, &rows, true, session.now());
+    let json =
+        json!({"host": host, "targets": Vec::from_iter(rows.iter().map(|row| row.json(&map))), "luns": luns});
+    Ok(hosts.with_more_data(&format!("\n{lun_table}"), json))
 }
 
 struct Row<'a> {

@@ -102,6 +102,12 @@ pub(crate) fn lun_json(map: &LusMap, target: &Iqn) -> Value {
     Listing { map, targets: std::slice::from_ref(target), host: None, shows_target: false }.json()
 }
 
+/// The LUNs that `host` sees in `targets`, as a table and as a JSON array.
+pub(crate) fn luns_of_host(map: &LusMap, targets: &[Iqn], host: &Iqn) -> (String, Value) {
+    let listing = Listing { map, targets, host: Some(host), shows_target: true };
+    (listing.table(), listing.json())
+}
+
 impl<'a> Listing<'a> {
     fn includes(&self, mapping: &LunMapping) -> bool {
         self.host.is_none() || mapping.host.is_none() || mapping.host.as_ref() == self.host

@@ -387,7 +387,7 @@ pub(crate) fn check_pin(map: &LusMap, name: &LuName, to: &DaemonId) -> Result<()
 
 /// Runs `lus lu resize`, which refuses to shrink.
 pub(crate) async fn grow(session: &Session, lu: LuName, bytes: u64) -> Result<Reply> {
-    LuCommand::Resize { lu, size: Size(bytes), really: Really { yes: false } }.run(session).await
+    LuCommand::Resize { lu, size: Size(bytes).into(), really: Really { yes: false } }.run(session).await
 }
 
 /// Runs `lus lu rm --keep-image`, which refuses a mapped LU.
