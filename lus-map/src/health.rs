@@ -33,6 +33,7 @@ use crate::health::code::Code;
 use crate::map::LusMap;
 use crate::model::flag::Flag;
 use crate::model::{DaemonInstance, FLAPPING_WINDOW, InstanceState, Lu, Placement};
+use crate::operation::Operation;
 use crate::record::{LuRecord, LuState};
 use crate::value::id::{ClientAddr, LuId, LuName};
 use crate::value::time::Timestamp;
@@ -253,12 +254,24 @@ fn lu_released(map: &LusMap) -> Option<HealthCheck> {
                 format!("{name} is released for the rollback of its group; to finish it: {remedy}"),
             );
         }
-        match &lu.migration {
-            None => {
+        let blocks_reacquire = |kind: Operation| {
+            !matches!(kind, Operation::Release | Operation::Reacquire)
+                && !Operation::Reacquire.rule().concurrent.contains(&kind)
+        };
+        let running = lu.operations.iter().find(|it| it.kind().is_some_and(blocks_reacquire));
+        match (&lu.migration, running) {
+            (None, Some(running)) => {
+                let (operation, remedy) = (&running.operation, &running.command);
+                let text = format!(
+                    "{name} is released until its '{operation}' ends; if no command is running: {remedy}"
+                );
+                Detail::new(Subject::Lu(lu.id), text)
+            }
+            (None, None) => {
                 let remedy = command!("lus lu reacquire {}", name);
                 Detail::new(Subject::Lu(lu.id), format!("{name} is released; to serve it again: {remedy}"))
             }
-            Some(migration) => {
+            (Some(migration), _) => {
                 let (to, remedy) = (&migration.to, migration.command(&name));
                 let text = format!("{name} is released during its migration to {to}; to resume: {remedy}");
                 Detail::new(Subject::Lu(lu.id), text).with_occurrence(to)

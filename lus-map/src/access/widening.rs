@@ -33,6 +33,8 @@ pub struct Ended {
     pub is_foreign: bool,
     /// Whether the restriction is foreign, and so unlikely to be wanted that its end is only reported.
     pub is_waived: bool,
+    /// Whether only the times of a removal and a creation suggest that the two targets are one.
+    pub is_guessed: bool,
 }
 
 impl Ended {
@@ -178,6 +180,7 @@ impl<'a> Comparison<'a> {
             is_return,
             is_foreign: false,
             is_waived: false,
+            is_guessed: false,
         });
         // One key can replace another, and the rule of one target can replace that of another.
         let is_replaced = |it: &Ended| it.restriction == Restriction::Key || entry.host() != successor.host();
@@ -324,7 +327,10 @@ impl<'a> Comparison<'a> {
             Entry::Host(target, host) if target == old => Some(Some(host)),
             _ => None,
         });
-        let hosts = hosts.filter(|host| has_disk(self.after, *host) && !has_disk(self.before, *host));
+        let hosts = Vec::from_iter(hosts);
+        let is_guessed = hosts.iter().flatten().all(|host| self.after.map.host(new, host).is_none());
+        let hosts =
+            hosts.into_iter().filter(|host| has_disk(self.after, *host) && !has_disk(self.before, *host));
         let target = (self.before.is_unused(new) && !self.after.is_unused(new)).then_some(None);
         let ends = target.into_iter().chain(hosts);
         let ends = ends.flat_map(|host| self.compare(&login_entry((old, host)), &login_entry((new, host))));
@@ -332,7 +338,9 @@ impl<'a> Comparison<'a> {
             end.restriction.is_lost_in_rename()
                 && !self.after.rules(&end.successor).is_some_and(|own| replaces(&own, &end.restriction))
         };
-        ends.filter(is_lacking).map(|end| Ended { is_foreign: true, ..end }).collect()
+        ends.filter(is_lacking)
+            .map(|end| Ended { is_foreign: true, is_waived: is_guessed, is_guessed, ..end })
+            .collect()
     }
 }
 

@@ -186,7 +186,8 @@ codes! {
         "hosts get medium errors from a logical unit: its data cannot be read or written, or was partly erased", "see lus health detail for the cause, \
          and ceph health detail for damaged data";
     LuReleased "LUS_LU_RELEASED" Warn, "1 logical unit is released", "{} logical units are released",
-        "a disk was released with lus lu release; hosts get NOT READY", "run lus lu reacquire LU to serve the disk again";
+        "a disk was released with lus lu release, or for a command such as a rollback; hosts get NOT READY", "wait for that command, or \
+         run lus lu reacquire LU to serve the disk again";
     LuSuspended "LUS_LU_SUSPENDED" Err, "1 logical unit is suspended", "{} logical units are suspended",
         "a disk has crashed or hung its owners, so no daemon serves it until the next retry; its hosts wait", "read the reports \
          with ceph crash info ID, or the daemons' logs after a hang, and report the bug; remove the cause, then run lus lu resume LU";
@@ -205,7 +206,8 @@ codes! {
          reopen it with the command shown by lus health detail";
     ForeignHolder "LUS_FOREIGN_HOLDER" Err, "1 logical unit is locked by a non-LUS client", "{} logical units are locked by non-LUS \
      clients",
-        "a client outside of LUS holds the lock of an image", "stop that client, or run lus lu takeover LU";
+        "a client outside of LUS holds the lock of an image, such as an rbd flatten that began between two owners; hosts wait", "let \
+         that client finish, stop it, or run lus lu takeover LU; complete an interrupted flatten with lus lu flatten LU";
     ImageMissing "LUS_IMAGE_MISSING" Warn, "1 logical unit without a readable image", "{} logical units without a readable image",
         "the image of a logical unit cannot be read", "bring the image or its pool back, or remove the logical unit: lus lu rm LU";
     ImageChanged "LUS_IMAGE_CHANGED" Warn, "1 image was changed outside of LUS", "{} images were changed outside of LUS",
@@ -248,6 +250,9 @@ codes! {
         "a connection began with a CHAP secret or NVMe key that is no longer valid, or before its host needed one. It \
          keeps its access, and its host may be refused at the next login", "give the host its current key, and log its paths out \
          and in one at a time; then end the remaining connections with lus host disconnect TARGET HOST --withdrawn";
+    RestrictionDropped "LUS_RESTRICTION_DROPPED" Warn, "1 restriction may have been dropped", "{} restrictions may have been dropped",
+        "the REST API has removed a restricted target or an empty restricted host group. If that was a rename, as in the \
+         Dashboard, the new one lacks the restriction", "set the restriction again if it should apply; then run lus restriction ack";
     HostRefused "LUS_HOST_REFUSED" Warn, "1 login is refused repeatedly", "{} logins are refused repeatedly",
         "a host's logins are refused repeatedly: its CHAP secret or NVMe key is wrong, it was not added to the target, its \
          address is not allowed, or the target no longer exists", "see lus health detail for the cause \

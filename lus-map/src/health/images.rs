@@ -28,7 +28,9 @@ pub(super) fn foreign_holder(map: &LusMap, seen: &Observations) -> Option<Health
     let detail = seen.lus.iter().filter(|status| !status.is_non_primary).filter_map(|status| {
         let (lock, name) = (status.foreign_lock.as_ref()?, map.lu(&status.id)?.name());
         let remedy = command!("lus lu takeover {}", name);
-        let text = format!("{name} is locked by {}; to take it over: {remedy}", lock.description);
+        let text = format!(
+            "{name} is locked by {}; a command such as rbd flatten keeps the lock until it ends, and lus lu flatten completes \
+             an interrupted flatten; to take it over: {remedy}", lock.description);
         Some(Detail::new(Subject::Lu(status.id), text).with_occurrence(&lock.client))
     });
     HealthCheck::from_details(Code::ForeignHolder, detail.collect())

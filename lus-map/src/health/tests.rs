@@ -161,4 +161,19 @@ fn lu_released_by_the_admin_raises_the_lu_released_check_instead_of_lu_not_serve
     let checks = health(&map, [(lu_id, None)], later());
     assert_eq!(codes(&checks), ["LUS_LU_RELEASED"]);
     assert!(checks[0].lines()[0].ends_with(&format!("lus lu reacquire {name}")), "{checks:?}");
+
+    let rollback = crate::change::operation::Begin {
+        lu: lu_id,
+        operation: Operation::Rollback,
+        command: "lus lu snap rollback rbd/web1 monday".to_owned(),
+        by: "10.0.0.9:0/9".parse().unwrap(),
+        observed: crate::operation::Observed::default(),
+        replaces: Vec::new(),
+    };
+    let map = then(&map, 0, |map, origin| crate::change::operation::begin(map, origin, &rollback));
+    let checks = map_checks(&map);
+    assert!(
+        checks[0].lines()[0].ends_with(&format!("if no command is running: {}", rollback.command)),
+        "{checks:?}"
+    );
 }

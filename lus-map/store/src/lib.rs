@@ -30,6 +30,7 @@ mod logins;
 #[cfg(any(test, feature = "memory"))]
 pub mod memory;
 mod mutes;
+mod notices;
 mod objects;
 mod peers;
 mod probe;

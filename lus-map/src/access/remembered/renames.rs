@@ -1,7 +1,8 @@
 //! The removals of targets that may be the first half of a rename.
 //!
 //! The Ceph Dashboard renames a target by removing it and creating another. If no host gets a former disk there, nothing
-//! proves that the new target is a successor. It inherits no restriction, but giving out its disks needs a confirmation.
+//! proves that the new target is a successor. It inherits no restriction. If it has one of the old target's hosts, giving out
+//! its disks needs a confirmation. Otherwise the end of the restrictions is only reported.
 
 use std::time::Duration;
 

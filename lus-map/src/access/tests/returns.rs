@@ -177,15 +177,17 @@ fn idle_target_succeeds_a_removed_one_only_if_clock_skew_can_explain_its_age() {
 
 #[test]
 fn first_disk_of_a_target_needs_a_confirmation_only_if_a_client_has_just_removed_a_restricted_one() {
-    // The seconds between the API's removal and the creation, the old and the new address rule.
-    for (seconds, rule, own_rule, passes) in [
-        (Some(9), 1, 0, false),
-        (Some(9), 1, 2, true),
-        (Some(9), 0, 0, true),
-        (Some(900), 1, 0, true),
-        (None, 1, 0, true),
+    // The seconds between the API's removal and the creation, the old and the new address rule, and the old target's host.
+    for (seconds, rule, own_rule, host, passes) in [
+        (Some(9), 1, 0, 0, false),
+        (Some(9), 1, 0, 1, true),
+        (Some(9), 1, 2, 0, true),
+        (Some(9), 0, 0, 0, true),
+        (Some(900), 1, 0, 0, true),
+        (None, 1, 0, 0, true),
     ] {
         let mut client = Client::new(Site { rule, ..Site::default() }.build());
+        assert!(client.add_host(&target(), host));
         let (with, new): (_, Iqn) = (client.map.clone(), "nqn.renamed".parse().unwrap());
         client.remove_target();
         if let Some(when) = seconds.map(|seconds| crate::Timestamp(START.0 + seconds * 1_000_000)) {
@@ -198,7 +200,7 @@ fn first_disk_of_a_target_needs_a_confirmation_only_if_a_client_has_just_removed
         assert!(client.send(|map, origin| change::target::create(map, origin, &new, false)));
         assert!(client.send(|map, origin| change::allow::target(map, origin, &new, &networks(own_rule))));
         assert!(client.add_host(&new, 0));
-        assert_eq!(client.attach(&new, Some(0), 0), passes, "{seconds:?} {rule} {own_rule}");
+        assert_eq!(client.attach(&new, Some(0), 0), passes, "{seconds:?} {rule} {own_rule} {host}");
         assert_eq!(client.map.target(&new).unwrap().allow, networks(own_rule));
     }
 }

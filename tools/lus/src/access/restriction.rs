@@ -19,6 +19,12 @@ LUS remembers the restrictions of each target, host, mapping and disk that is re
 target again, the REST API gives them back, and lus apply and lus import lift none but limits without a confirmation. lus host allow and lus host portals \
 also change the remembered rules of a removed host. See doc/security.md.";
 
+const ACK_EXAMPLES: &str = "\
+Examples:
+    lus restriction ack --target iqn.2026-11.com.example:store
+
+First read the lines of LUS_RESTRICTION_DROPPED in lus health detail, and set the restrictions that should still apply.";
+
 const COLUMNS: [Column; 5] = [
     ("TARGET", Align::Left),
     ("HOST", Align::Left),
@@ -42,6 +48,13 @@ pub(crate) enum RestrictionCommand {
         /// Forget all entries
         #[arg(long, conflicts_with_all = ["target", "host", "lu"])]
         all: bool,
+    },
+    /// Acknowledge the health warnings of restrictions that the REST API may have dropped
+    #[command(after_long_help = ACK_EXAMPLES)]
+    Ack {
+        /// Only the warnings of this target
+        #[arg(long, value_name = "IQN")]
+        target: Option<Iqn>,
     },
 }
 
@@ -70,20 +83,29 @@ impl Filter {
 impl RestrictionCommand {
     /// Runs the subcommand.
     pub(crate) async fn run(&self, session: &Session) -> Result<Reply> {
-        let remembered = session.remembered().await?;
         match self {
+            Self::Ack { target } => {
+                let removed = session.store().remove_notices(target.as_ref()).await?;
+                Ok(Reply::done(format!("acknowledged {}", count(removed, "warning"))))
+            }
             Self::Ls(filter) => {
+                let remembered = session.remembered().await?;
                 // The entries outlast a lost map.
                 let map = session.map_if_any().await.ok().flatten();
                 Ok(list(map.as_deref(), remembered.iter().filter(|(it, _)| filter.matches(it)).collect()))
             }
-            Self::Rm { filter, .. } => match remembered.iter().filter(|(it, _)| filter.matches(it)).count() {
-                0 => Err(Failure::not_found("no such restriction is remembered").with_kind(Kind::Absent)),
-                found => {
-                    session.store().edit_remembered(|all| all.retain(|it, _| !filter.matches(it))).await?;
-                    Ok(Reply::done(format!("forgot the restrictions of {}", count(found, "removal"))))
+            Self::Rm { filter, .. } => {
+                match session.remembered().await?.iter().filter(|(it, _)| filter.matches(it)).count() {
+                    0 => Err(Failure::not_found("no such restriction is remembered").with_kind(Kind::Absent)),
+                    found => {
+                        session
+                            .store()
+                            .edit_remembered(|all| all.retain(|it, _| !filter.matches(it)))
+                            .await?;
+                        Ok(Reply::done(format!("forgot the restrictions of {}", count(found, "removal"))))
+                    }
                 }
-            },
+            }
         }
     }
 }

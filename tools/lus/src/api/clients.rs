@@ -94,8 +94,9 @@ pub(super) async fn group(
     let target = iqn(target)?;
     let group = (&target, &name);
     if method == Method::Delete {
-        side_effects::check_group_removal(session, group, fields).await?;
-        return Ok(remove(session, group, LunsOnLeave::Keep, true).await?.into_reply().into());
+        let warning = side_effects::report_group_removal(session, group, fields).await?;
+        let removed = remove(session, group, LunsOnLeave::Keep, true).await?;
+        return Ok(ApiResponse::from(removed.into_reply()).with_warning(warning));
     }
     let (hosts, mut disks): (Vec<Iqn>, Vec<LuName>) = (fields.list("members")?, fields.list("disks")?);
     let intent = if fields.non_empty("action") == Some("remove") { Intent::Revoke } else { Intent::Grant };

@@ -1,8 +1,8 @@
 //! Refuses a request that ends a restriction of access as a side effect. API clients do not show the message of a
-//! request that succeeds, so a warning would reach nobody.
+//! request that succeeds, so only health can carry a warning.
 
 use lus_map::access::{Access, Ended, Remembered, Restriction, widenings};
-use lus_map::{Change, GroupName, Iqn, LusMap, change, command};
+use lus_map::{Change, GroupName, Iqn, LusMap, change};
 use lusd_ceph::Errno;
 
 use super::request::Fields;
@@ -60,30 +60,33 @@ pub(super) async fn check_host_removal(
     refuse(protection::list(HEADING, widenings(&before, &after, &Remembered::default())))
 }
 
-/// Checks the removal of a host group, which may be the first half of its rename. The group's restrictions stay with its
-/// members, so a group without any would lose them.
+/// Has health report the removal of a restricted host group without members, which may be the first half of its rename.
+/// Otherwise the restrictions stay with the members. Returns the warning.
 ///
 /// # Errors
-/// EPERM for such a group.
-pub(super) async fn check_group_removal(
+/// The warning cannot be stored.
+pub(super) async fn report_group_removal(
     session: &Session,
     (target, name): (&Iqn, &GroupName),
     fields: &Fields,
-) -> Result<()> {
-    let Some(map) = session.map_if_any().await?.filter(|_| !is_confirmed(fields)) else { return Ok(()) };
+) -> Result<Option<String>> {
+    let Some(map) = session.map_if_any().await?.filter(|_| !is_confirmed(fields)) else { return Ok(None) };
     let Some(group) = map.group(target, name).filter(|_| map.members(target, name).next().is_none()) else {
-        return Ok(());
+        return Ok(None);
     };
     let read_only = group.luns.iter().filter(|it| it.read_only).filter_map(|it| map.lu(&it.lu));
-    let read_only = read_only.map(|lu| format!("read-only mapping of {}", lu.name()));
+    let read_only = read_only.map(|lu| format!("the read-only mapping of {}", lu.name()));
     let portals =
-        (!group.portals.is_empty()).then(|| Restriction::Portals(group.portals.clone()).to_string());
-    let lost =
-        read_only.chain(portals).map(|it| format!("ends the {it} for future members of host group '{name}'"));
-    let remove = command!("lus host group rm {} {} --yes-i-really-mean-it", target, name);
-    refuse(
-        protection::list(HEADING, lost).map(|list| format!("{list}\nto remove the group anyway: {remove}")),
-    )
+        (!group.portals.is_empty()).then(|| format!("the {}", Restriction::Portals(group.portals.clone())));
+    let lost = Vec::from_iter(read_only.chain(portals)).join(", ");
+    if lost.is_empty() {
+        return Ok(None);
+    }
+    let problem = format!(
+        "the REST API has removed host group '{name}' of target '{target}' with {lost}; if it was renamed, restrict the new \
+         group with lus lun map --group NEW --replace --read-only, or lus host group portals"
+    );
+    protection::report(session, target, &format!("group {name}"), &problem).await.map(Some)
 }
 
 fn refuse(list: Option<String>) -> Result<()> {

@@ -209,6 +209,9 @@ impl Attempt<'_> {
         check(&left).map_err(|failure| {
             Failure::new(failure.errno, failure.message + &protection::ways_out(&left, self.before))
         })?;
+        for end in left.iter().filter(|it| it.is_guessed && !it.is_covered) {
+            protection::report_possible_rename(self.session, end, self.before).await?;
+        }
         self.notes.extend(protection::kept(ends.iter().filter(|it| !left.contains(it)), &self.after()?));
         if next.is_some() {
             self.session.change_secrets(with_keys).await?;
