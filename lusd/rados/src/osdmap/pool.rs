@@ -254,27 +254,54 @@ mod tests {
     }
 
     #[test]
-    fn pool_change_of_resend_epoch_min_size_or_pending_pg_count_invalidates_in_flight_requests() {
+    fn pool_change_of_resend_epoch_min_size_pending_pg_count_or_optimizations_invalidates_in_flight_requests()
+    {
         for newer in [
             Pool { resend_epoch: 5, ..pool(8) },
             Pool { min_replicas: 1, ..pool(8) },
             Pool { pending_count: 7, ..pool(8) },
+            Pool { nonprimary_shards: Some(1), ..pool(8) },
         ] {
             assert!(pool(8).drops_requests(&newer, 3));
         }
     }
 
+    /// Decodes a pool of this type and size. `tail` follows the record of the last merge.
+    fn decode(version: u8, kind: u8, size: u8, flags: u64, tail: &[u8]) -> Result<Pool, Unsupported> {
+        let (mut entry, one) = (1i64.to_le_bytes().to_vec(), 1u32.to_le_bytes());
+        let head = [&[kind, size, 0, HASH_RJENKINS][..], &one, &one, &[0; 40]].concat();
+        let no_tiers = [&[0; 25][..], &[0xff; 8], &[0], &[0xff; 16]].concat();
+        let body = [&head[..], &flags.to_le_bytes(), &no_tiers, &[0; 122], &one, &[0; 19], tail].concat();
+        crate::encoding::put_versioned(&mut entry, version, 5, |out| out.extend(body));
+        Pool::decode_entry(&mut Decoder::new(&entry)).unwrap().1
+    }
+
     #[test]
     fn pool_flags_of_ceph_21_are_accepted_and_their_neighbours_are_not() {
-        let decode = |flags: u64| {
-            let (mut entry, one) = (1i64.to_le_bytes().to_vec(), 1u32.to_le_bytes());
-            let head = [&[TYPE_REPLICATED, 3, 0, HASH_RJENKINS][..], &one, &one, &[0; 40]].concat();
-            let no_tiers = [&[0; 25][..], &[0xff; 8], &[0], &[0xff; 16]].concat();
-            let body = [&head[..], &flags.to_le_bytes(), &no_tiers, &[0; 122], &one, &[0; 12]].concat();
-            crate::encoding::put_versioned(&mut entry, 32, 5, |out| out.extend(body));
-            Pool::decode_entry(&mut Decoder::new(&entry)).unwrap().1.err()
-        };
+        let verdicts = [19, 20, 21, 22].map(|bit| decode(32, TYPE_REPLICATED, 3, 1 << bit, &[]).err());
         let refused = Some(Unsupported::PoolFlag);
-        assert_eq!([19, 20, 21, 22].map(|bit| decode(1 << bit)), [refused, None, None, refused]);
+        assert_eq!(verdicts, [refused, None, None, refused]);
+    }
+
+    #[test]
+    fn optimized_pool_is_supported_only_if_its_nonprimary_shards_directly_follow_shard_0() {
+        let count = |size, tail: &[u8]| {
+            let flags = FLAG_EC_OPTIMIZATIONS | FLAG_CLIENT_SPLIT_READS;
+            decode(32, TYPE_ERASURE, size, flags, tail).map(|pool| pool.nonprimary_shards)
+        };
+        assert_eq!(count(6, &[0, 0b1110, 0]), Ok(Some(3)));
+        assert_eq!(count(2, &[0, 0, 0]), Ok(Some(0)));
+        let stretched = [&[1][..], &[0xff; 16], &[0b10, 0]].concat();
+        assert_eq!(count(4, &stretched), Ok(Some(1)));
+        let both_words = [&[0, 0xfe][..], &[0xff; 8], &[1, 0b11]].concat();
+        assert_eq!(count(70, &both_words), Ok(Some(65)));
+        for (size, shards) in [(6, 0b1), (6, 0b111), (6, 0b100), (6, 0b1010), (3, 0b1110)] {
+            assert_eq!(count(size, &[0, shards, 0]), Err(Unsupported::ShardLayout), "{shards:b}");
+        }
+    }
+
+    #[test]
+    fn optimized_pool_is_refused_in_an_encoding_without_its_nonprimary_shards() {
+        assert_eq!(decode(31, TYPE_ERASURE, 3, FLAG_EC_OPTIMIZATIONS, &[0]), Err(Unsupported::PoolFlag));
     }
 }

@@ -3,6 +3,7 @@
 use std::sync::LazyLock;
 
 use bytes::BufMut;
+use lusd_rados::crush::NO_OSD;
 use lusd_rados::encoding::{DecodeError, put_bytes, put_versioned};
 use lusd_rados::osdmap::{MAX_OSDS, MAX_OSDS_PER_PG, OsdMap, Unsupported};
 use lusd_rados::pg::PgId;
@@ -18,8 +19,8 @@ const ENVELOPE_VERSION: usize = 0;
 const CLIENT_VERSION: usize = 6;
 const FIRST_POOL_VERSION: usize = 12 + 16 + 4 + 16 + 4 + 8;
 
-/// For each of Ceph 16, 18 and 20: the recorded OSD map bytes, and the decoded map of every epoch.
-static RECORDINGS: LazyLock<[(Recording, Vec<OsdMap>); 3]> = LazyLock::new(|| {
+/// For each of [`RELEASES`]: the recorded OSD map bytes, and the decoded map of every epoch.
+static RECORDINGS: LazyLock<[(Recording, Vec<OsdMap>); 4]> = LazyLock::new(|| {
     RELEASES.map(Recording::load).map(|recording| {
         let maps = recording.replay();
         (recording, maps)
@@ -45,8 +46,9 @@ struct Increment<'a> {
     osd_count: Option<i32>,
     /// An OSD to mark out.
     out: Option<i32>,
-    /// The OSDs to set as the temporary acting set (`pg_temp`) of PG 1.0.
+    /// The OSDs to set as the temporary acting set (`pg_temp`) of the first PG of `pool`.
     pg_temp: &'a [i32],
+    pool: i64,
 }
 
 impl Increment<'_> {
@@ -65,7 +67,7 @@ impl Increment<'_> {
                 out.put_u32_le(self.out.is_some().into());
                 self.out.iter().flat_map(|&osd| [osd, 0]).for_each(|word| out.put_i32_le(word));
                 out.put_u32_le(1);
-                PgId { pool: 1, seed: 0 }.encode(out);
+                PgId { pool: self.pool, seed: 0 }.encode(out);
                 out.put_u32_le(self.pg_temp.len() as u32);
                 self.pg_temp.iter().for_each(|&osd| out.put_i32_le(osd));
                 out.put_bytes(0, 12 * 4 + 2 * 8); // The other lists, and two times.
@@ -167,6 +169,24 @@ fn increment_with_too_many_osds_or_an_unknown_osd_id_is_refused() {
     let out = |osd| error(Increment { out: Some(osd), ..Increment::default() });
     let unknown = Some(DecodeError::Invalid("OSD ID in an OSD map increment"));
     assert_eq!([out(2), out(3), out(-1)], [None, unknown, unknown]);
+}
+
+#[test]
+fn pg_temp_of_an_optimized_pool_prefers_parity_shards_and_needs_an_entry_for_each_shard() {
+    // The last pool of this recording has three data shards and one parity shard.
+    let map = RECORDINGS[3].1.last().unwrap();
+    let pool = map.pool_ids().last().unwrap();
+    let place = |pg_temp| {
+        let map = Increment { pg_temp, pool, ..Increment::default() }.apply_to(map).unwrap();
+        map.mapping(PgId { pool, seed: 0 })
+            .map(|it| (it.acting.to_vec(), it.acting_primary, it.primary_shard))
+    };
+    assert_eq!(place(&[0, 1, 2, 3]), Ok((vec![0, 2, 3, 1], Some(0), Some(0))));
+    // This OSD also holds shard 1, which cannot be the primary.
+    assert_eq!(place(&[NO_OSD, 1, 1, 3]), Ok((vec![NO_OSD, 1, 3, 1], Some(1), Some(3))));
+    assert_eq!(place(&[NO_OSD, NO_OSD, NO_OSD, 3]), Ok((vec![NO_OSD, NO_OSD, 3, NO_OSD], Some(3), Some(2))));
+    assert_eq!(place(&[0, 1, 2]), Err(Unsupported::PgTemp));
+    assert_eq!(place(&[0, 1, 2, 3, 0]), Err(Unsupported::PgTemp));
 }
 
 /// Generates a few (offset, byte) overwrites. Bytes near 0 and 0xff are preferred, as boundary cases of counts and IDs.

@@ -21,8 +21,8 @@ pub(crate) fn reseal(bytes: &mut [u8]) -> Option<()> {
     Some(())
 }
 
-/// Asserts, for two PGs in each of the first few supported pools, that they map only to OSDs that exist. The only error
-/// allowed is that CRUSH reached its limit on computation.
+/// Asserts, for two PGs in each of the first few supported pools, that they map only to OSDs that exist. The only errors
+/// allowed are CRUSH's limit on computation, and a `pg_temp` entry of the wrong length in an optimized pool.
 pub(crate) fn place_objects(map: &OsdMap) {
     for (id, pool) in
         map.pool_ids().filter_map(|id| Some((id, map.pool(id).ok()?))).take(POOLS_OR_RULES_TRIED)
@@ -39,6 +39,7 @@ pub(crate) fn place_objects(map: &OsdMap) {
                         assert_eq!(Some(mapping.acting[shard as usize]), mapping.acting_primary);
                     }
                 }
+                Err(Unsupported::PgTemp) => assert!(pool.is_optimized()),
                 Err(why) => return assert_eq!(why, Unsupported::Limit),
             }
         }

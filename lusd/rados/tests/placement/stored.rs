@@ -6,9 +6,11 @@ use std::path::Path;
 use lusd_rados::encoding::Decoder;
 use lusd_rados::osdmap::OsdMap;
 
-use crate::describe::describe;
+use crate::describe::{describe, primary_shards};
 
-pub(crate) const RELEASES: [&str; 3] = ["ceph16", "ceph18", "ceph20"];
+pub(crate) const RELEASES: [&str; 4] = ["ceph16", "ceph18", "ceph20", OPTIMIZED];
+/// The recording of pools with `allow_ec_optimizations`.
+const OPTIMIZED: &str = "ceph20-optimized";
 
 /// The full map of epoch 1, every later increment, and the full map of the last epoch.
 pub(crate) struct Recording {
@@ -92,6 +94,18 @@ fn computed_hash_and_pg_of_each_object_match_the_output_of_ceph_osd_map() {
             let location = pool.locate(namespace.as_bytes(), name.as_bytes());
             assert_eq!(format!("{:x} {}", location.hash, location.pg), expected, "{release}: {line}");
         }
+    }
+}
+
+/// Each line of `shards.txt` has an epoch, and a PG with the shard that its primary OSD reported in that epoch.
+#[test]
+fn primary_shard_in_an_optimized_pool_is_the_one_that_the_osd_reported() {
+    let maps = Recording::load(OPTIMIZED).replay();
+    for line in read_text(OPTIMIZED, "shards.txt").lines() {
+        let (epoch, shard) = line.split_once(' ').unwrap();
+        let map = &maps[epoch.parse::<usize>().unwrap() - 1];
+        let ours = primary_shards(map, shard.split_once('.').unwrap().0.parse().unwrap());
+        assert!(ours.iter().any(|it| it == shard), "{line}: {ours:?}");
     }
 }
 
