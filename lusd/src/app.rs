@@ -493,11 +493,11 @@ async fn serve(registered: Registered, again: bool) -> anyhow::Result<Running> {
     };
     running.start_reconnector(&store, again);
     let settings = LibradosSettings(running.control.clone());
-    let proofs = LibradosProofs {
-        control: running.control.clone(),
-        options: running.config.cluster_options(),
-        pool: running.config.pool.clone(),
-    };
+    let proofs = LibradosProofs::new(
+        running.control.clone(),
+        running.config.cluster_options(),
+        running.config.pool.clone(),
+    );
     running
         .plane
         .spawn(TaskKind::Monitor, running.native.clone().run(settings, proofs, health_checks.clone()));
