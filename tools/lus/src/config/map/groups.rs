@@ -26,6 +26,8 @@ pub(super) struct RecoveryPoint {
     snapshot: Option<String>,
     /// Whether every member has recorded that the snapshot is from one moment.
     confirmed: bool,
+    /// The members' name of a newer snapshot that all have, but that not all have recorded.
+    newer_unconfirmed: Option<String>,
     /// Only a scheduled snapshot has its time in its name.
     time: Option<Timestamp>,
     /// The command for each member.
@@ -40,12 +42,15 @@ impl fmt::Display for RecoveryPoint {
         };
         let time = self.time.map(|time| format!(" of {time}")).unwrap_or_default();
         let (kind, doubt) = match self.confirmed {
-            true => (" successful", ""),
+            true => (" confirmed", ""),
             false => (
                 "",
                 "; it is from one moment unless its creation failed, which only the other site has recorded",
             ),
         };
+        if let Some(newer) = &self.newer_unconfirmed {
+            write!(f, "; all have the snapshot '{}', but its creation may have failed", printable(newer))?;
+        }
         write!(
             f,
             "; the newest{kind} snapshot that all have is '{}'{time}{doubt}; to return to it and discard all later writes, \
@@ -91,11 +96,22 @@ fn recovery_point(map: &LusMap, group: &DiskGroup, disks: &[MirroredDisk]) -> Op
     Some(RecoveryPoint {
         rollback: rollback.collect(),
         confirmed: common.is_some_and(|(image_snapshot, _)| is_confirmed(image_snapshot)),
+        newer_unconfirmed: common
+            .and_then(|(chosen, _)| newer_unconfirmed(&name, &snapshots, chosen))
+            .map(str::to_owned),
         snapshot: common.map(|(_, snapshot)| snapshot.to_owned()),
         time: common
             .and_then(|(_, name)| Timestamp::from_compact(name.strip_prefix("auto-")?.rsplit_once('-')?.1)),
         name,
     })
+}
+
+/// Returns the newest common snapshot if it is newer than `chosen`. After a downgrade, `chosen` can be far older.
+fn newer_unconfirmed<'a>(group: &str, snapshots: &[Vec<&'a str>], chosen: &str) -> Option<&'a str> {
+    let (newest, _) = newest_common(group, snapshots, |_| false)?;
+    let first = snapshots.first()?;
+    let position = |name: &str| first.iter().position(|it| *it == name);
+    (position(newest) > position(chosen)).then_some(newest)
 }
 
 /// Returns the name of the members' snapshots, and that of their group snapshot. Each list is sorted oldest first.
@@ -135,6 +151,8 @@ mod tests {
         let both = [vec![old, failed], vec![old, failed]];
         assert_eq!(super::newest_common("db", &both, |name| name == old), Some((old, "old")));
         assert_eq!(super::newest_common("db", &both, |_| true), Some((failed, "new")));
+        assert_eq!(super::newer_unconfirmed("db", &both, old), Some(failed));
+        assert_eq!(super::newer_unconfirmed("db", &both, failed), None);
     }
 
     #[test]
