@@ -5,17 +5,21 @@
 //! monitor has named its newest epoch, in answer to a request that was made after the write completed. The write took
 //! place in that epoch or an older one, so each primary from that epoch on has it.
 //!
-//! One request confirms a *round*: all writes of the daemon that completed since the previous request. Ranges share
-//! the slots of a table. A collision only sends a read to librbd.
+//! One request confirms a *round*: all writes of the daemon that completed since the previous request. Rounds are
+//! frequent only while reads meet unconfirmed writes. Ranges share the slots of a table. A collision only sends a read
+//! to librbd.
 
-use std::sync::atomic::Ordering::SeqCst;
-use std::sync::atomic::{AtomicU32, AtomicU64};
+use std::sync::atomic::Ordering::{Relaxed, SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
 use std::time::Duration;
 
 use tokio::sync::Notify;
+use tokio::time::{Instant, sleep_until, timeout};
 
-/// The pause between two rounds. It limits a daemon to 20 requests a second, which a monitor answers from memory.
-const ROUND_PAUSE: Duration = Duration::from_millis(50);
+/// The shortest pause between two rounds. It limits a daemon to 20 requests a second, which a monitor answers from memory.
+const ROUND_PAUSE_MIN: Duration = Duration::from_millis(50);
+/// The pause if no read meets an unconfirmed write.
+const ROUND_PAUSE_MAX: Duration = Duration::from_secs(1);
 /// Longer writes are entered in the coarse table, so that no write touches many slots.
 const FINE_WRITE_MAX_BYTES: u64 = 256 << 10;
 /// The low bits of a slot count its writes in flight. The others hold the round of the last completed one.
@@ -63,6 +67,9 @@ pub struct RecentWrites {
     /// The last round that has a write.
     wanted_round: AtomicU64,
     wanted: Notify,
+    /// Whether a read has met an unconfirmed write since the last round began.
+    is_needed: AtomicBool,
+    needed: Notify,
     confirmed_round: AtomicU64,
     /// No write up to `confirmed_round` took place in a newer epoch.
     epoch: AtomicU32,
@@ -78,6 +85,8 @@ impl RecentWrites {
             open_round: AtomicU64::new(1),
             wanted_round: AtomicU64::new(0),
             wanted: Notify::new(),
+            is_needed: AtomicBool::new(false),
+            needed: Notify::new(),
             confirmed_round: AtomicU64::new(0),
             epoch: AtomicU32::new(0),
         }
@@ -117,19 +126,26 @@ impl RecentWrites {
     pub fn min_epoch(&self, range: ImageRange) -> Option<u32> {
         let confirmed = self.confirmed_round.load(SeqCst);
         let mut slots = self.fine.slots(range).chain(self.coarse.slots(range)).map(|slot| slot.load(SeqCst));
-        slots
-            .all(|slot| slot & COUNT_MASK == 0 && slot >> COUNT_BITS <= confirmed)
-            .then(|| self.epoch.load(SeqCst))
+        if slots.all(|slot| slot & COUNT_MASK == 0 && slot >> COUNT_BITS <= confirmed) {
+            return Some(self.epoch.load(SeqCst));
+        }
+        if !self.is_needed.load(Relaxed) && !self.is_needed.swap(true, Relaxed) {
+            self.needed.notify_one();
+        }
+        None
     }
 
     /// Confirms the writes as they complete. `newest_epoch` asks a monitor. Never returns.
     pub(crate) async fn confirm<F: Future<Output = u32>>(&self, newest_epoch: impl Fn() -> F) {
         loop {
             self.wanted.notified().await;
+            self.is_needed.store(false, Relaxed);
             let round = self.open_round.fetch_add(1, SeqCst);
             self.epoch.fetch_max(newest_epoch().await, SeqCst);
             self.confirmed_round.store(round, SeqCst);
-            tokio::time::sleep(ROUND_PAUSE).await;
+            let earliest = Instant::now() + ROUND_PAUSE_MIN;
+            let _ = timeout(ROUND_PAUSE_MAX, self.needed.notified()).await;
+            sleep_until(earliest).await;
         }
     }
 }
@@ -172,6 +188,26 @@ mod tests {
         requests.recv().await.unwrap().send(8).unwrap();
         assert_eq!(epochs().await, [Some(8), Some(8), None]);
         assert!(requests.is_empty(), "no write has completed since the last request");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn monitor_is_asked_often_only_while_reads_meet_unconfirmed_writes() {
+        let (writes, requests) = (Arc::new(RecentWrites::new(1)), Arc::new(AtomicU32::new(0)));
+        let (confirmer, counter) = (writes.clone(), requests.clone());
+        tokio::spawn(
+            async move { confirmer.confirm(|| std::future::ready(counter.fetch_add(1, SeqCst))).await },
+        );
+        let written = range(0, 512);
+        for (read, expected) in [(range(4 << 20, 512), 10..=11), (written, 160..=201)] {
+            for _ in 0..1000 {
+                writes.begin(written);
+                writes.end(written);
+                assert_eq!(writes.min_epoch(read).is_none(), read.offset == 0);
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+            let count = requests.swap(0, SeqCst);
+            assert!(expected.contains(&count), "{count} requests in 10 s");
+        }
     }
 
     #[test]
