@@ -6,8 +6,8 @@
 
 use std::collections::HashSet;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 
 use tokio::sync::{Notify, watch};
@@ -17,10 +17,14 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use crate::full_probe::FullProbe;
 use crate::{Error, Pool, Result};
 
-/// The interval between probes while the pool is written to, or is full.
+/// The interval between probes while the pool is busy or full.
 const BUSY_INTERVAL: Duration = Duration::from_millis(100);
-/// The additional delay before a probe of an idle pool. A write ends it.
+/// The additional delay before a probe of a pool that is not busy.
 const IDLE_DELAY: Duration = Duration::from_millis(900);
+/// Plain writes make a pool busy once they add up to this much since the last probe. Less cannot fill an OSD's reserve.
+const BUSY_BYTES: u64 = 1 << 20;
+/// The least space that a write takes on an OSD.
+const ALLOCATION_BYTES: u64 = 4096;
 /// A probe without a result after this time no longer delays the next one, nor the opening of an image.
 const SLOW_PROBE: Duration = Duration::from_millis(500);
 /// How long a command waits for the first result.
@@ -44,6 +48,8 @@ struct State {
     /// Whether a writer has asked since the last probe.
     is_asked: AtomicBool,
     asked: Notify,
+    /// The bytes of the plain writes since the last probe. They are not counted while `is_asked` is set.
+    written: AtomicU64,
     results: watch::Sender<Results>,
     /// The time at which the pool was found full, while it is. Waiters for a full pool thus do not wake for each probe.
     transitions: watch::Sender<Option<Instant>>,
@@ -104,6 +110,17 @@ impl PoolSpace {
             asked.notify_one();
         }
         is_full.load(Relaxed)
+    }
+
+    /// Like [`Self::is_full`], for a write that adds only its own `len` bytes. A trickle of them needs no frequent probes.
+    #[inline]
+    pub fn is_full_for_write(&self, len: u64) -> bool {
+        let State { is_full, is_asked, written, .. } = &*self.state;
+        let len = len.max(ALLOCATION_BYTES);
+        if is_asked.load(Relaxed) || written.fetch_add(len, Relaxed).saturating_add(len) < BUSY_BYTES {
+            return is_full.load(Relaxed);
+        }
+        self.is_full()
     }
 
     /// Returns how long the probes have found the pool full without a break. That is zero if it has room.
@@ -199,6 +216,7 @@ async fn run<F: Future<Output = Option<bool>> + Send + 'static>(
             state.publish(is_full);
             on_result(Some(is_full));
         }
+        state.written.store(0, Relaxed);
         state.is_asked.store(false, Relaxed);
         sleep(BUSY_INTERVAL).await;
         if !state.is_full.load(Relaxed) {
@@ -224,8 +242,6 @@ impl State {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::atomic::AtomicU64;
-
     use super::*;
 
     /// Probes a pool whose state `answer` gives by object and by second. `None` hangs. Also counts the probes.
@@ -259,6 +275,21 @@ mod tests {
         let (space, _) = pool(|object, second| (object % 8 < 6).then_some((20..22).contains(&second)));
         let refused = refusals(&space, 30).await;
         assert!((2000..=2011).contains(&refused[0]) && (189..=211).contains(&refused.len()), "{refused:?}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn little_data_reaches_a_full_pool_at_any_rate_of_writes_and_a_trickle_gets_few_probes() {
+        for (len, probes_max) in [(4 << 10, 21), (32 << 10, 70), (4 << 20, 201)] {
+            let (space, probes) = pool(|_, second| Some(second >= 20));
+            let mut accepted = 0;
+            while !space.is_full_for_write(len) {
+                accepted += 1;
+                sleep(Duration::from_millis(10)).await;
+            }
+            let late_bytes = (accepted - 2000) * len;
+            assert!(late_bytes <= BUSY_BYTES.max(11 * len), "{len}: {late_bytes}");
+            assert!(probes.load(Relaxed) <= probes_max, "{len}: {probes:?}");
+        }
     }
 
     #[tokio::test(start_paused = true)]

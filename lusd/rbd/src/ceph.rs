@@ -18,6 +18,10 @@ pub(crate) trait Librbd: Clone + Send + Sync + 'static {
     fn header_changes(&self) -> u64;
     fn is_taking_snapshot(&self) -> bool;
     fn room(&self) -> Room;
+    /// Like [`Self::room`], for a write of this many bytes that needs no copy-up.
+    fn room_for_write(&self, _len: u64) -> Room {
+        self.room()
+    }
     fn prepare_write(&self) -> impl Send + 'static + use<Self>;
     /// Submits the request before it returns.
     fn zero(
@@ -104,6 +108,11 @@ impl Librbd for OpenImage {
 
     fn room(&self) -> Room {
         self.space.room()
+    }
+
+    #[inline]
+    fn room_for_write(&self, len: u64) -> Room {
+        self.space.room_for_write(len)
     }
 
     fn prepare_write(&self) -> impl Send + 'static + use<> {

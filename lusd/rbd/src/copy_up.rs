@@ -18,7 +18,7 @@ use crate::stored_image::StoredImage;
 pub(crate) struct CopyUps<L: Librbd> {
     stored: Arc<StoredImage<L::Osds>>,
     /// Whether the image had a parent when it was opened.
-    is_clone: bool,
+    pub(crate) is_clone: bool,
     /// The objects that need no copy-up. librbd never removes an object that hides a parent's data.
     done: GrowingTable,
 }

@@ -190,9 +190,20 @@ impl ImageSpace {
 
     #[inline]
     pub(crate) fn room(&self) -> Room {
+        self.room_if(PoolSpace::is_full)
+    }
+
+    /// Like [`Self::room`], for a write of `len` bytes that needs no copy-up.
+    #[inline]
+    pub(crate) fn room_for_write(&self, len: u64) -> Room {
+        self.room_if(|pool| pool.is_full_for_write(len))
+    }
+
+    #[inline]
+    fn room_if(&self, is_full: impl FnOnce(&PoolSpace) -> bool) -> Room {
         if self.is_journal_stopped.load(Relaxed) || (self.is_journaled() && self.header_pool.is_full()) {
             Room::JournalStopped
-        } else if self.data_pool.is_full() {
+        } else if is_full(&self.data_pool) {
             Room::DataPoolFull
         } else {
             Room::Available

@@ -29,7 +29,9 @@ pub(crate) fn start<L: Librbd, Q: Clone + Send + Sync, T, S: FnOnce(&L, &Q) -> T
     queue: &Q,
     send: S,
 ) -> Write<T, impl Future<Output = Result<T, Errno>> + Send + use<L, Q, T, S, W>> {
-    if image.room() != Room::Available {
+    // A small write to a clone can copy a whole object.
+    let room = if copy_ups.is_clone { image.room() } else { image.room_for_write(len) };
+    if room != Room::Available {
         return Write::Refused;
     }
     if turn.is_none() && !copy_ups.is_needed(image, offset, len) {
