@@ -12,6 +12,8 @@ use std::fmt::{self, Write as _};
 use std::io::{self, Write};
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
@@ -56,39 +58,47 @@ pub struct Log {
 
 /// The log filter. It can be replaced at runtime, and is read without a lock.
 #[derive(Clone, Default)]
-struct Filter(Arc<ArcSwap<EnvFilter>>);
+struct Filter {
+    current: Arc<ArcSwap<EnvFilter>>,
+    /// Whether a directive names a span. Otherwise the filter need not follow the spans that each I/O enters.
+    follows_spans: Arc<AtomicBool>,
+}
 
 impl<S: Subscriber> Layer<S> for Filter {
     fn register_callsite(&self, meta: &'static Metadata<'static>) -> Interest {
-        Layer::<S>::register_callsite(&**self.0.load(), meta)
+        Layer::<S>::register_callsite(&**self.current.load(), meta)
     }
 
     fn enabled(&self, meta: &Metadata<'_>, context: Context<'_, S>) -> bool {
-        self.0.load().enabled(meta, context)
+        self.current.load().enabled(meta, context)
     }
 
     fn max_level_hint(&self) -> Option<LevelFilter> {
-        self.0.load().max_level_hint()
+        self.current.load().max_level_hint()
     }
 
     fn on_new_span(&self, attributes: &Attributes<'_>, id: &Id, context: Context<'_, S>) {
-        self.0.load().on_new_span(attributes, id, context);
+        self.current.load().on_new_span(attributes, id, context);
     }
 
     fn on_record(&self, id: &Id, values: &Record<'_>, context: Context<'_, S>) {
-        self.0.load().on_record(id, values, context);
+        self.current.load().on_record(id, values, context);
     }
 
     fn on_enter(&self, id: &Id, context: Context<'_, S>) {
-        self.0.load().on_enter(id, context);
+        if self.follows_spans.load(Relaxed) {
+            self.current.load().on_enter(id, context);
+        }
     }
 
     fn on_exit(&self, id: &Id, context: Context<'_, S>) {
-        self.0.load().on_exit(id, context);
+        if self.follows_spans.load(Relaxed) {
+            self.current.load().on_exit(id, context);
+        }
     }
 
     fn on_close(&self, id: Id, context: Context<'_, S>) {
-        self.0.load().on_close(id, context);
+        self.current.load().on_close(id, context);
     }
 }
 
@@ -120,7 +130,9 @@ impl Log {
     /// # Errors
     /// If `directives` is malformed. The filter is then unchanged.
     pub fn set_filter(&self, directives: &str) -> Result<(), ParseError> {
-        self.filter.0.store(Arc::new(EnvFilter::try_new(aliases::expand(directives))?));
+        let directives = aliases::expand(directives);
+        self.filter.current.store(Arc::new(EnvFilter::try_new(&directives)?));
+        self.filter.follows_spans.store(directives.contains('['), Relaxed);
         rebuild_interest_cache();
         Ok(())
     }
@@ -339,6 +351,12 @@ mod tests {
                 assert_eq!(std::fs::read_to_string(&path).unwrap().lines().count(), logged, "{filter}");
             }
             assert!(log.set_filter("a=b=c").is_err());
+            log.set_filter("error,[chosen]=info").unwrap();
+            tracing::info_span!("chosen").in_scope(|| tracing::info!("inside"));
+            tracing::info!("outside");
+            log.flush_pending();
+            let text = std::fs::read_to_string(&path).unwrap();
+            assert!(text.contains("inside") && !text.contains("outside"), "{text}");
         });
     }
 
