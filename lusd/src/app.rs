@@ -88,6 +88,7 @@ struct Running {
     plane: ControlPlane<IscsiFrontEnd>,
     service: DataPath,
     native: Arc<lusd_native::Service>,
+    large_writes: Arc<lusd_rbd::LargeWrites>,
     secrets: SecretWatch,
     /// Sends heartbeats to peer daemons.
     heart: Option<HeartbeatThread>,
@@ -284,6 +285,7 @@ struct Registered {
     store: MapStore,
     service: DataPath,
     native: Arc<lusd_native::Service>,
+    large_writes: Arc<lusd_rbd::LargeWrites>,
     secrets: SecretWatch,
     bound: Bound,
     peer_listener: Option<links::PeerListener>,
@@ -367,10 +369,11 @@ async fn register(
     // Each tick pings the watch of every open image. Unlike the map's watch, those last for 30 s by default.
     let options =
         options.for_images().tuned(config.data_client_threads).option("objecter_tick_interval", "3");
+    let large_writes = lusd_rbd::LargeWrites::new(config.large_write_limit as u64);
     let rados: Arc<dyn Rados> = Arc::new(Ceph {
         options,
         native: native.clone(),
-        large_writes: lusd_rbd::LargeWrites::new(config.large_write_limit as u64),
+        large_writes: large_writes.clone(),
         health_checks: health_checks.clone(),
         full_pool_wait: service.block.full_pool_wait.clone(),
     });
@@ -405,6 +408,7 @@ async fn register(
         store,
         service,
         native,
+        large_writes,
         secrets,
         bound,
         peer_listener,
@@ -427,6 +431,7 @@ async fn serve(registered: Registered, again: bool) -> anyhow::Result<Running> {
         store,
         service,
         native,
+        large_writes,
         secrets,
         bound,
         peer_listener,
@@ -486,6 +491,7 @@ async fn serve(registered: Registered, again: bool) -> anyhow::Result<Running> {
         plane,
         service,
         native,
+        large_writes,
         secrets,
         heart,
         recorder,
@@ -682,6 +688,7 @@ impl Running {
             leads: self.plane.leads(),
             units: reconciler.list_requests.clone(),
             fences: self.plane.fence_count(),
+            large_writes: self.large_writes.clone(),
             native: self.native.clone(),
         }
     }

@@ -116,6 +116,12 @@ const DAEMON: &[Metric] = &[
     ),
     row("heap_bytes", Kind::Gauge, "", "Heap memory in use, including librbd's"),
     row(
+        "large_writes_delayed_total",
+        Kind::Counter,
+        "",
+        "Large writes that waited for lus_large_write_limit, in favor of another disk's small writes",
+    ),
+    row(
         "forwarded_commands_total",
         Kind::Counter,
         "fwd",
@@ -363,6 +369,7 @@ impl DaemonState {
             service.tasks.buffers.total as u64,
             service.tasks.memory.reserved() as u64,
             lusd_ceph::heap_bytes().unwrap_or(0) as u64,
+            self.large_writes.delayed(),
             service.block.stats.forwarded(),
             service.block.stats.moves(),
             self.fences.load(Relaxed),

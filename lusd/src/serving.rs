@@ -32,4 +32,6 @@ pub struct DaemonState {
     pub fences: Arc<AtomicU64>,
     /// The state of native reads.
     pub native: Arc<lusd_native::Service>,
+    /// The limit on large writes.
+    pub large_writes: Arc<lusd_rbd::LargeWrites>,
 }

@@ -46,6 +46,7 @@ struct State {
     /// The last two disks that have reported a small write, newest first, with the time.
     small_writers: [Option<(u64, Instant)>; 2],
     osds: HashMap<OsdId, OsdQueue>,
+    delayed: u64,
 }
 
 /// A large write in the queue of its OSD.
@@ -88,6 +89,11 @@ impl LargeWrites {
     /// Creates a limit of this many bytes for each OSD, or none with 0.
     pub fn new(limit: u64) -> Arc<Self> {
         Arc::new(Self { limit, created: Instant::now(), state: Mutex::default() })
+    }
+
+    /// Returns the number of writes that have had to wait for their turn.
+    pub fn delayed(&self) -> u64 {
+        self.state.lock().delayed
     }
 
     /// Returns the handle of one disk, unless the limit is off.
@@ -157,6 +163,7 @@ impl Writer {
             .get(&osd)
             .and_then(|queue| queue.0.get(&number))
             .is_some_and(|entry| entry.turn.is_some());
+        state.delayed += u64::from(must_wait);
         drop(state);
         let place = Place { all: all.clone(), osd, number };
         let turn = async move {
@@ -257,6 +264,7 @@ mod tests {
         let third = busy.all.writer().unwrap();
         let entered = [&busy, &busy, &third, &third].map(|disk| disk.enter(4 * MIB, &|| Some(0)).unwrap());
         assert_eq!(entered.each_ref().map(|(_, turn)| turn.is_some()), [false, true, false, true]);
+        assert_eq!(busy.all.delayed(), 2);
     }
 
     #[tokio::test(start_paused = true)]
