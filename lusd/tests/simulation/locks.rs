@@ -281,7 +281,8 @@ async fn next_owner_records_the_short_fence_that_a_crashed_daemon_has_left() {
     for is_lock_broken in [true, false] {
         let Handover { world, owner, locker } = Handover::start(None).await;
         world.external_client().blocklist_add(&locker, 3600 * SECOND).await;
-        note_request(&world, &locker);
+        // An older daemon's note has no time.
+        world.rados.state().images[0].notes.0.push((OwnerNote::Releasing, locker.clone()));
         world.inject(&owner.node, ProcessFault::Crash { restart: 5 * SECOND });
         world.rados.state().images[0].lock.take_if(|_| is_lock_broken);
         sleep(30 * SECOND).await;

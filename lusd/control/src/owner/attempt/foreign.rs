@@ -94,7 +94,7 @@ impl Attempt<'_> {
         };
         let is_listed = self.shared.control.blocklist().await.map_err(FenceError::from)?.contains_key(&addr);
         if !is_listed
-            && (since.distance(self.shared.store.origin().when) < EVICTION_TRACE
+            && (since.is_none_or(|since| since.distance(self.shared.store.origin().when) < EVICTION_TRACE)
                 || self.image()?.header().watchers().await?.iter().any(|watcher| watcher == addr.as_str()))
         {
             return Ok(None);
@@ -150,10 +150,10 @@ impl Attempt<'_> {
     }
 }
 
-/// Parses the note [`OwnerNote::Releasing`].
-fn parse_releasing(note: &str) -> Option<(ClientAddr, Timestamp)> {
-    let (addr, since) = note.split_once(' ')?;
-    Some((addr.parse().ok()?, Timestamp(since.parse().ok()?)))
+/// Parses the note [`OwnerNote::Releasing`]. Older daemons write no time.
+fn parse_releasing(note: &str) -> Option<(ClientAddr, Option<Timestamp>)> {
+    let (addr, since) = note.split_once(' ').unwrap_or((note, ""));
+    Some((addr.parse().ok()?, since.parse().ok().map(Timestamp)))
 }
 
 /// A disk is served in a full pool too.
