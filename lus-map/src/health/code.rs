@@ -142,7 +142,7 @@ codes! {
         "a daemon does not reach the monitors, the OSDs, any other daemon, or the hosts of its floating portals",
         "check the firewall, routes and switch ports of the daemon's node; the daemon recovers by itself";
     DaemonNative "LUS_DAEMON_NATIVE" Warn, "1 daemon has failing native reads", "{} daemons have failing native reads",
-        "a daemon's native reads have been failing for a minute; librbd serves them instead, which takes more CPU", "fix the cause named by lus health \
+        "a daemon's native reads have been failing for a minute, or their fence is unproven; librbd serves them instead, which takes more CPU", "fix the cause named by lus health \
          detail, or set lus_native_io to off";
     NoLeader "LUS_NO_LEADER" Warn, "no leader: failover is not possible", "no leader: failover is not possible",
         "no daemon is the leader, or the leader cannot renew its lease or write the LUS map, so logical units cannot fail over", "wait a few seconds; if this persists, \

@@ -75,12 +75,8 @@ impl Client {
 pub struct Paths {
     /// Reads from erasure-coded pools.
     pub erasure: bool,
-    /// Whether `erasure` includes the pools with `allow_ec_optimizations`.
-    pub ec_optimizations: bool,
     /// Reads from OSDs of Ceph 21 without a fence proof.
     pub ceph_21: bool,
-    /// Reads from OSDs of any unknown release, once the fence proof has passed.
-    pub newer: bool,
 }
 
 /// A read of one object.
@@ -178,9 +174,7 @@ pub struct Service {
     /// A copy of `switch` that the data path can read without a lock.
     enabled: AtomicBool,
     reads_erasure: AtomicBool,
-    reads_ec_optimizations: AtomicBool,
     reads_ceph_21: AtomicBool,
-    reads_newer: AtomicBool,
     pub(crate) proofs: Proofs,
     pub(crate) switch: watch::Sender<bool>,
     /// `None` while there is no working monitor session.
@@ -206,9 +200,7 @@ impl Service {
         Arc::new(Self {
             enabled: AtomicBool::new(enabled),
             reads_erasure: AtomicBool::new(false),
-            reads_ec_optimizations: AtomicBool::new(false),
             reads_ceph_21: AtomicBool::new(false),
-            reads_newer: AtomicBool::new(false),
             proofs: Proofs::default(),
             switch: watch::Sender::new(enabled),
             view: watch::Sender::new(None),
@@ -261,20 +253,13 @@ impl Service {
     /// Returns the optional paths that are enabled. None is at first.
     #[inline]
     pub fn paths(&self) -> Paths {
-        Paths {
-            erasure: self.reads_erasure.load(Relaxed),
-            ec_optimizations: self.reads_ec_optimizations.load(Relaxed),
-            ceph_21: self.reads_ceph_21.load(Relaxed),
-            newer: self.reads_newer.load(Relaxed),
-        }
+        Paths { erasure: self.reads_erasure.load(Relaxed), ceph_21: self.reads_ceph_21.load(Relaxed) }
     }
 
     /// Selects the optional paths for all later reads.
     pub fn set_paths(&self, paths: Paths) {
         self.reads_erasure.store(paths.erasure, Relaxed);
-        self.reads_ec_optimizations.store(paths.ec_optimizations, Relaxed);
         self.reads_ceph_21.store(paths.ceph_21, Relaxed);
-        self.reads_newer.store(paths.newer, Relaxed);
         let view = self.view.borrow().clone();
         if let Some(view) = view {
             self.forget_supported_pools(&view.map);
@@ -284,9 +269,6 @@ impl Service {
     /// Returns a pool if it may be read natively.
     pub(crate) fn pool<'a>(&self, map: &'a OsdMap, id: i64) -> Result<&'a Pool, Unsupported> {
         let pool = map.pool(id)?;
-        if pool.is_optimized() && !self.paths().ec_optimizations {
-            return Err(Unsupported::PoolFlag);
-        }
         if pool.is_erasure() && !self.paths().erasure { Err(Unsupported::NotReplicated) } else { Ok(pool) }
     }
 

@@ -174,11 +174,10 @@ pub const OPTIONS: &[OptionSpec] = &[
     ),
     row(
         NATIVE_PATHS,
-        Kind::Choices(&["erasure", "ec_optimizations", "newer", "ceph21"]),
+        Kind::Choices(&["erasure", "ceph21"]),
         "erasure",
-        "use native reads also for erasure-coded pools (erasure), including those with allow_ec_optimizations \
-         (ec_optimizations), for OSDs newer than Ceph 20 once the daemon has proven their fence (newer), and for \
-         OSDs of Ceph 21 without that proof (ceph21); the admin socket can change this while the daemon runs",
+        "use native reads also for erasure-coded pools (erasure), and for OSDs of Ceph 21 without a proof of their \
+         fence (ceph21); the admin socket can change this while the daemon runs",
     ),
     row("lus_data_memory", Kind::Bytes(8 * MI, 1 << 44), "1G", "maximum I/O buffer memory of the daemon"),
     row(

@@ -26,8 +26,6 @@ KIB, MIB = 1 << 10, qa.MIB
 # Only guards against a hang. A lost read suspends its PG for 10 s.
 SETTLED_S = 90
 POLL_S = 0.1
-# The value of `lus_native_paths` that includes all erasure-coded pools.
-PATHS = "erasure,ec_optimizations"
 
 # The offset and the length of a read.
 Extent = tuple[int, int]

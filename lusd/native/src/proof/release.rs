@@ -87,16 +87,15 @@ impl Release {
     #[inline]
     pub(crate) fn admits(&self, paths: Paths) -> bool {
         let verdict = self.verdict.load(Relaxed);
-        verdict != FAILED
-            && (is_accepted_release(self.features, paths.ceph_21) || (paths.newer && verdict == PASSED))
+        verdict == PASSED || (verdict == UNPROVEN && is_accepted_release(self.features, paths.ceph_21))
     }
 
     /// Records a read that was not admitted, and asks for a proof with its object if one is due. Never waits for a lock.
-    pub(crate) fn note_refusal(&self, read: &ObjectRead<'_>, paths: Paths, now: Instant) {
+    pub(crate) fn note_refusal(&self, read: &ObjectRead<'_>, now: Instant) {
         let Some(mut state) = self.state.try_lock() else { return };
         state.refused_at = Some(now);
         let may_retry = state.retries.as_ref().is_none_or(|retries| retries.not_before <= now);
-        if paths.newer && state.verdict.is_none() && !state.is_due && may_retry {
+        if state.verdict.is_none() && !state.is_due && may_retry {
             (state.target, state.is_due) = (Target::of(read), true);
             self.wake.notify_one();
         }
@@ -207,7 +206,6 @@ impl Release {
             (Some(Verdict { has_passed: false, detail }), _) => {
                 (true, format!("The fence proof failed: {detail}."))
             }
-            _ if !paths.newer => (false, format!("{UNKNOWN}, and `lus_native_paths` lacks `newer`.")),
             (None, Some(Retries { error, count, blocklistings, .. })) => (
                 *count >= INCONCLUSIVE_BEFORE_WARNING || *blocklistings >= BLOCKLISTINGS_MAX,
                 format!(

@@ -10,10 +10,6 @@ use crate::service::Paths;
 const CEPH_21: u64 = SUPPORTED | 1 << 52;
 const CEPH_22: u64 = CEPH_21 | 1 << 53;
 
-fn newer() -> Paths {
-    Paths { newer: true, ..Paths::default() }
-}
-
 fn verdict(has_passed: bool) -> Verdict {
     Verdict { has_passed, detail: "seen".to_owned() }
 }
@@ -24,7 +20,7 @@ fn read(service: &Service, features: u64) -> Arc<Release> {
     let read = ObjectRead { client, min_epoch: 0, pool: 1, namespace: b"", name: b"x", offset: 0, len: 1 };
     let release = service.proofs.release(features, &read).unwrap();
     if !release.admits(service.paths()) {
-        release.note_refusal(&read, service.paths(), clock::now());
+        release.note_refusal(&read, clock::now());
     }
     release
 }
@@ -85,9 +81,8 @@ impl ProofBackend for Arc<Fake> {
     }
 }
 
-fn start(paths: Paths) -> (Arc<Service>, Arc<Fake>) {
+fn start() -> (Arc<Service>, Arc<Fake>) {
     let (service, fake) = (Service::new(true, 1, 1, 100), Arc::<Fake>::default());
-    service.set_paths(paths);
     let shared = (service.clone(), fake.clone());
     tokio::spawn(async move { shared.0.run_proofs(shared.1).await });
     (service, fake)
@@ -103,7 +98,7 @@ async fn read_for(seconds: u32, service: &Service, features: u64) -> bool {
 }
 
 #[test]
-fn unknown_release_needs_the_option_and_a_pass_and_a_failure_stops_any_release() {
+fn unknown_release_needs_a_pass_and_a_failure_stops_any_release() {
     let ceph_21 = Paths { ceph_21: true, ..Paths::default() };
     let admitted = |features, paths| {
         let release = read(&Service::new(true, 1, 1, 100), features);
@@ -113,15 +108,14 @@ fn unknown_release_needs_the_option_and_a_pass_and_a_failure_stops_any_release()
         })
     };
     assert_eq!(admitted(SUPPORTED, Paths::default()), [true, true, false]);
-    assert_eq!(admitted(CEPH_21, Paths::default()), [false, false, false]);
+    assert_eq!(admitted(CEPH_21, Paths::default()), [false, true, false]);
     assert_eq!(admitted(CEPH_21, ceph_21), [true, true, false]);
-    assert_eq!(admitted(CEPH_22, ceph_21), [false, false, false]);
-    assert_eq!(admitted(CEPH_22, newer()), [false, true, false]);
+    assert_eq!(admitted(CEPH_22, ceph_21), [false, true, false]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn stored_verdict_saves_the_proof_counts_only_for_its_features_and_is_followed() {
-    let (service, fake) = start(newer());
+    let (service, fake) = start();
     fake.stored.lock().insert(CEPH_21, verdict(true));
     assert!(read_for(1, &service, CEPH_21).await);
     assert!(read_for(1, &service, SUPPORTED).await);
@@ -139,16 +133,8 @@ async fn stored_verdict_saves_the_proof_counts_only_for_its_features_and_is_foll
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_the_option_no_proof_runs_and_status_says_so() {
-    let (service, fake) = start(Paths::default());
-    assert!(!read_for(100, &service, CEPH_21).await);
-    assert_eq!(fake.connects.load(Relaxed), 0);
-    assert!(service.proof_obstacle().is_some_and(|it| !it.is_fault && it.text.contains("lacks `newer`")));
-}
-
-#[tokio::test(start_paused = true)]
 async fn hung_monitors_are_retried_with_a_backoff_and_reported_while_hosts_read() {
-    let (service, fake) = start(newer());
+    let (service, fake) = start();
     assert!(!read_for(50, &service, CEPH_21).await);
     assert!(service.proof_obstacle().is_some_and(|it| !it.is_fault && it.text.contains("client: timed out")));
     assert!(!read_for(3600, &service, CEPH_21).await);
@@ -161,7 +147,7 @@ async fn hung_monitors_are_retried_with_a_backoff_and_reported_while_hosts_read(
 
 #[tokio::test(start_paused = true)]
 async fn verdict_outlasts_a_hung_store_and_an_inconclusive_repetition() {
-    let (service, fake) = start(newer());
+    let (service, fake) = start();
     fake.is_store_hung.store(true, Relaxed);
     read(&service, CEPH_21).finish(Ok(verdict(true)), false, clock::now());
     assert!(read_for(200, &service, CEPH_21).await);
@@ -175,7 +161,6 @@ async fn verdict_outlasts_a_hung_store_and_an_inconclusive_repetition() {
 #[tokio::test(start_paused = true)]
 async fn inconclusive_proofs_blocklist_three_clients_and_then_one_a_day() {
     let service = Service::new(true, 1, 1, 100);
-    service.set_paths(newer());
     let mut runs = 0;
     for _ in 0..60 * 60 {
         let release = read(&service, CEPH_21);

@@ -170,9 +170,9 @@ impl Connection {
             *release = features.and_then(|features| service.proofs.release(features, read));
         }
         // Ceph does not promise that a fence covers these connections, so an unknown release needs a proof.
-        let (release, paths) = (release.as_ref().ok_or(Reason::NotConnected)?, service.paths());
-        if !release.admits(paths) {
-            release.note_refusal(read, paths, self.last_used);
+        let release = release.as_ref().ok_or(Reason::NotConnected)?;
+        if !release.admits(service.paths()) {
+            release.note_refusal(read, self.last_used);
             return Err(Reason::OsdUnsupported);
         }
         self.suspensions.admit(op.pg, self.last_used)?;
