@@ -196,7 +196,8 @@ impl ImageSpace {
     /// Like [`Self::room`], for a write of `len` bytes that needs no copy-up.
     #[inline]
     pub(crate) fn room_for_write(&self, len: u64) -> Room {
-        self.room_if(|pool| pool.is_full_for_write(len))
+        // A journal repeats a write that the data pool has refused, so few must be sent.
+        self.room_if(|pool| if self.is_journaled() { pool.is_full() } else { pool.is_full_for_write(len) })
     }
 
     #[inline]
