@@ -60,6 +60,7 @@ EXTRA: dict[str, tuple[Group, ...]] = {
     "pod-disks": (packages.VM, {"openssl": "openssl"}),
     "portal-networks": ({"nftables": "nft"},),
     "refused-write": (packages.VM,),
+    "mariadb": (packages.VM,),
     "measure": (packages.VM,),
     "ocfs2": (packages.VM,),
     "released": ({"openssl": "openssl"},),

@@ -32,7 +32,7 @@ class Place(enum.Enum):
 REFERENCES = ("doc/cli.md", "doc/performance.md")
 # How blocks begin that are a picture, a file, or what a command prints.
 NO_COMMANDS = (
-    *("/var/log/lus/*.log {", "OPTIONS=", "[lus]", "[Service]", "node.session.auth.", "HEALTH_OK ", "36024c550", "<disk "),
+    *("/var/log/lus/*.log {", "OPTIONS=", "[lus]", "[mysqld]", "[Service]", "node.session.auth.", "HEALTH_OK ", "36024c550", "<disk "),
     *("lus_admin:", "lus_portal:", "scrape_configs:", "portals:", '{"changed":', "rule east_first {"),
 )
 
@@ -79,6 +79,7 @@ REWORDED = {
     "systemctl enable --now lus-nvme-connect": ("qa/lib/nvme_linux/procedures.py", "systemctl enable lus-nvme-connect"),
     "systemctl start lus-nvme-connect": ("qa/lib/nvme_linux/procedures.py", "systemctl start lus-nvme-connect"),
     "install -m 600 keys ": ("qa/lib/nvme_linux/procedures.py", "/etc/nvme/{bed.nqn}.keys"),
+    "mkfs.ext4 -b 4096 -O bigalloc -C 16384 ": ("qa/checks/mariadb", '"mkfs.ext4 -b 4096 -O bigalloc -C 16384"'),
     "nvme connect-all": ("qa/lib/nvme_linux/host.py", "nvme connect-all"),
     "nvme copy ": ("qa/lib/nvme_linux/copies.py", "nvme copy {destination} --format=2 "),
     "nvme list-subsys ": ("qa/lib/nvme_linux/disk.py", '"list-subsys"'),
