@@ -137,6 +137,17 @@ jobs:
               exit 1
             fi
           done
+      # A second run of a tag would replace the published image with another build. A moved tag would get the old commit's files.
+      - name: Check that the version is unpublished, and that the tag has not moved
+        env:
+          GH_TOKEN: ${{ github.token }}
+        run: |
+          published=$(gh api --paginate "repos/$GITHUB_REPOSITORY/releases" --jq '.[] | select(.draft | not) | .tag_name')
+          if grep -qxF "v$VERSION" <<<"$published"; then echo "LUS $VERSION is already published; raise the version"; exit 1; fi
+          if [ "$GITHUB_EVENT_NAME" = push ]; then
+            tagged=$(gh api "repos/$GITHUB_REPOSITORY/commits/tags/v$VERSION" --jq .sha)
+            if [ "$tagged" != "$(git rev-parse HEAD)" ]; then echo "the tag v$VERSION has moved to $tagged"; exit 1; fi
+          fi
       # Podman and the attestation both read Docker's credentials.
       - if: github.event_name == 'push'
         uses: docker/login-action@4907a6ddec9925e35a0a9e82d7399ccc52663121 # v4.1.0
@@ -212,9 +223,13 @@ jobs:
           path: files
       - name: Unpack the manual
         run: mkdir site && tar -C site --strip-components=1 -xf files/manual-lus-*.tar.gz
+      # An earlier attempt's artifact stays, and the deployment refuses two of one name.
       - uses: actions/upload-pages-artifact@fc324d3547104276b827a68afc52ff2a11cc49c9 # v5.0.0
         with:
+          name: github-pages-${{ github.run_attempt }}
           path: site
       - id: deploy
         if: github.event_name == 'push'
         uses: actions/deploy-pages@cd2ce8fcbc39b97be8ca5fce6e763baed58fa128 # v5.0.0
+        with:
+          artifact_name: github-pages-${{ github.run_attempt }}

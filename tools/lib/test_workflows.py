@@ -1,7 +1,10 @@
 """The workflows pin their actions, and a rehearsal of the release runs every job without publishing."""
 
+import os
 import pathlib
 import re
+import subprocess
+import textwrap
 import unittest
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
@@ -26,6 +29,22 @@ class Workflows(unittest.TestCase):
         self.assertGreater(len(steps), 10)
         for step in steps:
             self.assertEqual(ONLY_FOR_A_TAG in step, any(word in step for word in PUBLISHING), step)
+
+    def test_a_published_version_or_a_moved_tag_stops_the_release_before_any_upload(self):
+        before, after = RELEASE.split("- name: Check that the version is unpublished")
+        self.assertNotIn(ONLY_FOR_A_TAG, before)
+        script = textwrap.dedent(re.search(r"run: \|\n((?: {10}.*\n)+)", after)[1])
+        mocks = 'git() { echo built; }; gh() { case $* in */releases*) $RELEASES ;; *) echo "$TAGGED" ;; esac; }\n'
+        for event, releases, tagged, goes_on in (
+            ("push", "echo v1.2.30", "built", True),
+            ("push", "echo v1.2.3", "built", False),
+            ("push", "false", "built", False),
+            ("push", "true", "other", False),
+            ("workflow_dispatch", "true", "", True),
+        ):
+            environment = {"PATH": os.defpath, "VERSION": "1.2.3", "GITHUB_EVENT_NAME": event, "RELEASES": releases, "TAGGED": tagged}
+            done = subprocess.run(["bash", "-ec", mocks + script], env=environment, stdin=subprocess.DEVNULL, capture_output=True, check=False)
+            self.assertEqual(done.returncode == 0, goes_on, environment)
 
     def test_the_release_has_the_default_base_of_the_containerfile(self):
         (release,) = re.findall(r"(?m)^ARG DEBIAN=(.*)", (ROOT / "tools/container/Containerfile").read_text())
