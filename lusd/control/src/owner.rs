@@ -309,7 +309,9 @@ impl Task {
         let lu = self.current().lu;
         let mut client = self.shared.clients.watch(&lu.id);
         let seen = self.read_geometry(&lu).await;
-        let geometry = seen.unwrap_or_else(|| Geometry::of_map(&lu));
+        // An image whose blocks span objects has no valid geometry. The attempt to open it reports that.
+        let valid = seen.filter(|seen| seen.object_size.is_multiple_of(lu.block_size.bytes().into()));
+        let geometry = valid.unwrap_or_else(|| Geometry::of_map(&lu));
         let access = if self.current().here { AccessState::Transitioning } else { AccessState::Standby };
         let Some(mut unit) = self.create_unit(&lu, geometry, access).await else { return };
         unit.record_size_refresh(Instant::now().into_std(), seen.is_some());

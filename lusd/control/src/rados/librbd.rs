@@ -224,7 +224,7 @@ impl RadosClient for CephClient {
                 return Ok(Err(absent));
             }
             let chain = chain?;
-            if let Some(reason) = quarantine_reason(spec, &chain) {
+            if let Some(reason) = quarantine_reason(spec, &chain, lu.block_size) {
                 return Ok(Err(ImageUnavailable::Quarantined(reason)));
             }
             let (version, pool_options) = (chain.header.version, self.pool_options.read(&pool));

@@ -1,7 +1,7 @@
 //! Checks whether a RADOS client could serve an image or write to a pool, without opening the image and without changing anything.
 
 use lus_map::request::PoolRef;
-use lus_map::{Backend, ImageSpec, Lu, Migration, advice, command};
+use lus_map::{Backend, BlockSize, ImageSpec, Lu, Migration, advice, command};
 use lusd_ceph::{Chain, Cluster, Error, Features, Image, Pool, ReadOp};
 
 use super::images::{check_image, pool_of};
@@ -25,7 +25,7 @@ pub enum ProbeError {
 
 /// Returns the reason why librbd must not open an image for writing, with the remedy, or `None` if it may. `chain` must
 /// have been read with the metadata key [`ROLLBACK`].
-pub fn quarantine_reason(image: &ImageSpec, chain: &Chain) -> Option<String> {
+pub fn quarantine_reason(image: &ImageSpec, chain: &Chain, block_size: BlockSize) -> Option<String> {
     if let Some(missing) = &chain.missing {
         // librbd blocks the client's callback thread when it opens such an image for writing.
         let remove = command!("lus lu rm {} --yes-i-really-mean-it", image);
@@ -35,6 +35,14 @@ pub fn quarantine_reason(image: &ImageSpec, chain: &Chain) -> Option<String> {
     }
     if let Some(hazard) = &chain.hazard {
         return Some(lus_map_store::describe_hazard(image, hazard));
+    }
+    let (unit, block) = (chain.header.layout.contiguous(), block_size.bytes());
+    if !unit.is_multiple_of(block.into()) {
+        let remove = command!("lus lu rm {} --keep-image --yes-i-really-mean-it", image);
+        return Some(format!(
+            "its image has a stripe unit of {unit} bytes, so a crash could tear its blocks of {block} bytes; copy the \
+             image with a larger one, and remove the logical unit: {remove}"
+        ));
     }
     let snapshot = chain.header.metadata.get(ROLLBACK)?;
     let resume = command!("lus lu snap rollback {} {} --yes-i-really-mean-it", image, snapshot);
@@ -58,7 +66,7 @@ pub async fn disk(client: &Cluster, lu: &Lu) -> Result<(), ProbeError> {
         return Err(ProbeError::Image(absent.to_string()));
     }
     let chain = pool.image_chain(image_id, &[ROLLBACK]).await?;
-    if let Some(reason) = quarantine_reason(image, &chain) {
+    if let Some(reason) = quarantine_reason(image, &chain, lu.block_size) {
         return Err(ProbeError::Image(reason));
     }
     if !chain.header.features.contains(Features::EXCLUSIVE_LOCK) {

@@ -148,11 +148,8 @@ pub(crate) async fn validate_image(
     let image = image::open_candidate(pool, spec).await?;
     let checked = async {
         image::check_servable(pool, &image, spec).await?;
-        let is_safe = async {
-            image::check_striping(&image, spec, block_size)?;
-            image::check_journal(pool, &image, spec).await
-        };
-        if let Err(failure) = is_safe.await {
+        image::check_striping(&image, spec, block_size)?;
+        if let Err(failure) = image::check_journal(pool, &image, spec).await {
             // An earlier release may have served the image, and its disk must be able to return.
             let former = former::Former::read(pool, image.id()).await?;
             former.filter(|former| former.has_served(image.id(), block_size)).ok_or(failure)?;
