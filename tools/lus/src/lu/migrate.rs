@@ -42,7 +42,7 @@ use self::action::{ImageState, NextAction};
 use self::client::{MigrationClient, destination, fence_previous_command, image_state};
 use super::disk::{Disk, no_such_lu};
 use super::progress::progress;
-use super::release::{LU_ID_KEY, RELEASE_WAIT, found_in, set_metadata_locked};
+use super::release::{LU_ID_KEY, RELEASE_WAIT, ROLLBACK, found_in, set_metadata_locked};
 use super::{family, free_space};
 use crate::cli::error::{Failure, Result};
 use crate::cli::output::{Reply, print_stderr};
@@ -426,7 +426,13 @@ impl Step<'_> {
         disk.wait_until_closed().await?;
         let id = match action {
             Action::Reopen | Action::Continue => return Ok(None),
-            Action::Switch(id) => id,
+            Action::Switch(id) => {
+                // The last command may have ended before it had corrected the metadata. Hosts may have used the new image
+                // since, so remove only the mark that cannot be its own.
+                let to = image::pool(&client.cluster, &self.to).await?;
+                to.set_image_metadata(&id, ROLLBACK, None).await?;
+                id
+            }
             Action::Prepare => {
                 if disk.lu.migration.is_some() {
                     client.undo(&disk.pool, &disk.image_id).await?;
@@ -453,7 +459,10 @@ impl Step<'_> {
         let name = current_name(disk).await?;
         from.prepare_migration(&name, &to, self.to.image(), self.data_pool.as_deref()).await?;
         let found = from.migration(&disk.image_id).await?.map(|found| found.id);
-        found.ok_or_else(|| failed(&self.to))
+        let id = found.ok_or_else(|| failed(&self.to))?;
+        // librbd also gives a clone's new image the parent's current metadata, such as the mark of a rollback.
+        to.copy_image_metadata(&id, from, &disk.image_id).await?;
+        Ok(id)
     }
 
     /// Resumes host I/O. If `found` is given, the LU first switches to that image. Returns the LU with the image that

@@ -31,6 +31,8 @@ pub(super) const LU_ID_KEY: &str = "lus_unit";
 /// The image metadata key that names the snapshot of a rollback in progress. While it is set, the image may hold a mix
 /// of old and new data.
 pub(super) const ROLLBACK: &str = "lus_rollback";
+/// The image metadata key that a daemon sets while a host erases the LU.
+pub(super) const ERASING: &str = "lus_erasing";
 
 /// Makes the LU's daemon stop serving it, and waits until the image's lock is free.
 ///
