@@ -141,8 +141,8 @@ pub trait Backend: Any + Send + Sync {
     /// The allocated extents of a byte range as (offset, length), in ascending order, for GET LBA STATUS.
     fn extents(&self, offset: u64, len: u64) -> BackendFuture<Vec<(u64, u64)>>;
 
-    /// Durably sets or removes a metadata key. Volatile back ends store nothing.
-    fn set_metadata(&self, _key: &'static str, _value: Option<&'static str>) -> BackendFuture<()> {
+    /// Durably sets or removes the marker of an erase in progress. Volatile back ends store nothing.
+    fn set_erase_marker(&self, _marker: Option<&'static str>) -> BackendFuture<()> {
         Box::pin(ready(Ok(())))
     }
 

@@ -35,9 +35,6 @@ const OVERWRITE_RATE: u64 = 128 << 20;
 /// Retry interval while the erase's next step is blocked, for example by a range lock or because the LU is quiesced.
 const HELD_RETRY: Duration = Duration::from_millis(20);
 
-/// Image metadata key that marks an erase in progress.
-pub const MARKER_KEY: &str = "lus_erasing";
-
 /// The progress of an erase, as published to the waiting command.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Stage {
@@ -243,7 +240,7 @@ impl EraseJob<'_> {
     /// since its data does not outlive the daemon.
     async fn set_marker(&self, mark: Option<&'static str>) -> Result<(), Failure> {
         let permit = self.enter(&[]).await?;
-        let write = self.unit.backend().as_ref().map(|backend| backend.set_metadata(MARKER_KEY, mark));
+        let write = self.unit.backend().as_ref().map(|backend| backend.set_erase_marker(mark));
         let noted = match write {
             Some(write) => write.await,
             None => Ok(()),

@@ -48,6 +48,7 @@ mod image_options;
 mod io;
 mod journal;
 mod key_source;
+mod mark;
 mod migration;
 mod mirror;
 mod mirror_history;
@@ -95,6 +96,7 @@ pub use io::{FinishedRead, IO_MAX_BYTES, RANGE_MAX_BYTES, SubmitError, Token, WR
 pub use journal::TearingJournal;
 pub use key_source::{KeyProblem, KeySource};
 pub use lusd_completion::{Completed, CompletionQueue, Errno, Mapped, OpBuffers, QueueWaiter};
+pub use mark::Mark;
 pub use migration::{Migration, MigrationState};
 pub use mirror::PeerReports;
 pub use mirror_history::{HistoryEdit, MirrorHistory};

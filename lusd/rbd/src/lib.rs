@@ -33,7 +33,7 @@ use lusd_block::backend::{
 };
 use lusd_block::erase;
 use lusd_block::shard::ShardContext;
-use lusd_ceph::{Errno, Image, Pool, SubmitError, Token};
+use lusd_ceph::{Errno, Image, Mark, Pool, SubmitError, Token};
 use lusd_common::crash_context;
 use lusd_completion::{CompletionQueue, Mapped, Op, OpBuffers};
 use lusd_scsi::Operation;
@@ -263,13 +263,13 @@ impl Backend for RbdBackend {
         })
     }
 
-    fn set_metadata(&self, key: &'static str, value: Option<&'static str>) -> BackendFuture<()> {
+    fn set_erase_marker(&self, marker: Option<&'static str>) -> BackendFuture<()> {
         // An erase that fails after it has set its marker leaves the disk unreadable.
-        if value.is_some() && self.open.space.room() != Room::Available {
+        if marker.is_some() && self.open.space.room() != Room::Available {
             return Box::pin(std::future::ready(Err(Errno::ENOSPC)));
         }
         let image = self.open.image.clone();
-        Box::pin(async move { image.set_metadata(key, value).await.map_err(|error| error.errno()) })
+        Box::pin(async move { image.set_mark(Mark::Erase, marker).await.map_err(|error| error.errno()) })
     }
 }
 
@@ -300,7 +300,7 @@ fn spawn(
 
 /// The failure state that an interrupted SANITIZE or FORMAT UNIT has left on `image`, if any.
 pub async fn interrupted_erase(image: &Image) -> Operation {
-    erase::interrupted_erase(image.name(), image.metadata(erase::MARKER_KEY).await)
+    erase::interrupted_erase(image.name(), image.metadata(Mark::Erase.key()).await)
 }
 
 #[cfg(test)]

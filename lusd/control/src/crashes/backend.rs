@@ -60,8 +60,8 @@ impl Backend for Attributed {
         Box::pin(with_lu(self.lu, self.inner.extents(offset, len)))
     }
 
-    fn set_metadata(&self, key: &'static str, value: Option<&'static str>) -> BackendFuture<()> {
-        Box::pin(with_lu(self.lu, self.inner.set_metadata(key, value)))
+    fn set_erase_marker(&self, marker: Option<&'static str>) -> BackendFuture<()> {
+        Box::pin(with_lu(self.lu, self.inner.set_erase_marker(marker)))
     }
 
     fn resize(&self, capacity: u64) -> Option<Box<dyn Backend>> {

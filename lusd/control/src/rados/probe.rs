@@ -2,12 +2,12 @@
 
 use lus_map::request::PoolRef;
 use lus_map::{Backend, BlockSize, ImageSpec, Lu, Migration, advice, command};
-use lusd_ceph::{Chain, Cluster, Error, Features, Image, Pool, ReadOp};
+use lusd_ceph::{Chain, Cluster, Error, Features, Image, Mark, Pool, ReadOp};
 
 use super::images::{check_image, pool_of};
 
 /// The metadata key that `lus lu snap rollback` sets until the rollback is complete.
-pub const ROLLBACK: &str = "lus_rollback";
+pub const ROLLBACK: &str = Mark::Rollback.key();
 /// Name of a RADOS object that does not exist. An operation on it tests a client's cephx caps without changing
 /// anything.
 const NO_OBJECT: &str = "lus_no_such_object";

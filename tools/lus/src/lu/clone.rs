@@ -8,11 +8,11 @@ use std::fmt;
 use lus_map::caps::{PoolAccess, PoolNamespace};
 use lus_map::change::lu::DiskSettings;
 use lus_map::{ImageSpec, LuName, change, command};
-use lusd_ceph::{Counted, CreateOptions, Errno, ImageHeader, ImageLocation, OpenMode, Pool};
+use lusd_ceph::{Counted, CreateOptions, Errno, ImageHeader, ImageLocation, Mark, OpenMode, Pool};
 
 use super::disk::Disk;
 use super::observe::FLATTENING;
-use super::release::{ERASING, LU_ID_KEY, ROLLBACK};
+use super::release::LU_ID_KEY;
 use super::snap::snapshot_name;
 use super::{Identity, create, former};
 use crate::cli::error::{Failure, Result};
@@ -269,7 +269,7 @@ async fn register_clone(
         .image_id(spec.image())
         .await?
         .ok_or_else(|| Failure::not_found(format!("no such image {spec}")))?;
-    for key in [LU_ID_KEY, ROLLBACK, ERASING, former::KEY] {
+    for key in [LU_ID_KEY, Mark::Rollback.key(), Mark::Erase.key(), former::KEY] {
         pool.set_image_metadata(&id, key, None).await?;
     }
     let settings = DiskSettings::of(&disk.map, &disk.lu).inherited();

@@ -11,7 +11,7 @@ use lusd_ceph::{CreateOptions, Errno, Pool};
 use tokio::time::Instant;
 
 use super::former::{self, Former};
-use super::release::{RELEASE_POLL, RELEASE_WAIT, ROLLBACK};
+use super::release::{RELEASE_POLL, RELEASE_WAIT};
 use super::shape::Shape;
 use super::{Identity, takeover};
 use crate::cli::error::{Failure, Kind, Result};
@@ -100,21 +100,11 @@ pub(super) async fn register_lu(
         wait_for_release(session, id, spec).await?;
     }
     if let Backend::Rbd { image_id, .. } = &fit.backend {
-        drop_inherited_rollback(pool, image_id).await?;
+        pool.drop_inherited_marks(image_id).await?;
     }
     let mut ask = identity.add_request(fit.backend);
     ask.pool_id = fit.pool_id;
     session.change(|map, origin| change::lu::add(map, origin, &ask)).await
-}
-
-/// Removes the mark of a rollback from a clone that has never had a snapshot. `rbd clone` has copied it from the parent.
-async fn drop_inherited_rollback(pool: &Pool, image_id: &str) -> Result<()> {
-    let header = pool.image_header(image_id, &[ROLLBACK]).await?;
-    let is_marked_clone = header.metadata.contains_key(ROLLBACK) && header.head_parent().is_some();
-    if is_marked_clone && pool.snapshot_sequence(image_id).await? == 0 {
-        pool.set_image_metadata(image_id, ROLLBACK, None).await?;
-    }
-    Ok(())
 }
 
 /// Waits until the daemon that served a removed LU has released it, because the LU's id is about to be reused.

@@ -42,7 +42,7 @@ use self::action::{ImageState, NextAction};
 use self::client::{MigrationClient, destination, fence_previous_command, image_state};
 use super::disk::{Disk, no_such_lu};
 use super::progress::progress;
-use super::release::{LU_ID_KEY, RELEASE_WAIT, ROLLBACK, found_in, set_metadata_locked};
+use super::release::{LU_ID_KEY, RELEASE_WAIT, found_in, set_metadata_locked};
 use super::{family, free_space};
 use crate::cli::error::{Failure, Result};
 use crate::cli::output::{Reply, print_stderr};
@@ -428,9 +428,9 @@ impl Step<'_> {
             Action::Reopen | Action::Continue => return Ok(None),
             Action::Switch(id) => {
                 // The last command may have ended before it had corrected the metadata. Hosts may have used the new image
-                // since, so remove only the mark that cannot be its own.
+                // since, so remove only the marks that cannot be its own.
                 let to = image::pool(&client.cluster, &self.to).await?;
-                to.set_image_metadata(&id, ROLLBACK, None).await?;
+                to.drop_inherited_marks(&id).await?;
                 id
             }
             Action::Prepare => {

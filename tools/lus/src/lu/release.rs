@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use lus_map::change::lu::FoundImage;
 use lus_map::{Backend, ImageSpec, Lu, LuId, LuName, LunMapping, LusMap, change, command};
-use lusd_ceph::{Errno, Image, ImageLocation, OpenMode, Pool, TrashSource};
+use lusd_ceph::{Errno, Image, ImageLocation, Mark, OpenMode, Pool, TrashSource};
 use tokio::time::Instant;
 
 use super::disk::no_such_lu;
@@ -28,11 +28,6 @@ pub(super) const RELEASE_WAIT: Duration = Duration::from_secs(45);
 pub(super) const RELEASE_POLL: Duration = Duration::from_millis(250);
 /// The image metadata key that holds the LU's id.
 pub(super) const LU_ID_KEY: &str = "lus_unit";
-/// The image metadata key that names the snapshot of a rollback in progress. While it is set, the image may hold a mix
-/// of old and new data.
-pub(super) const ROLLBACK: &str = "lus_rollback";
-/// The image metadata key that a daemon sets while a host erases the LU.
-pub(super) const ERASING: &str = "lus_erasing";
 
 /// Makes the LU's daemon stop serving it, and waits until the image's lock is free.
 ///
@@ -120,13 +115,26 @@ pub(super) async fn until_free(pool: &Pool, image_id: &str, map: &LusMap, name: 
     }
 }
 
-/// Sets or removes an image metadata key under the exclusive lock. Acquiring the lock breaks the stale lock of a dead
-/// client.
+/// Sets or removes an image metadata key under the exclusive lock.
 pub(super) async fn set_metadata_locked(
     pool: &Pool,
     image_id: &str,
     key: &'static str,
     value: Option<&str>,
+) -> Result<()> {
+    with_lock(pool, image_id, async |image| image.set_metadata(key, value).await).await
+}
+
+/// Removes the mark of a rollback under the exclusive lock.
+pub(super) async fn remove_rollback_mark(pool: &Pool, image_id: &str) -> Result<()> {
+    with_lock(pool, image_id, async |image| image.set_mark(Mark::Rollback, None).await).await
+}
+
+/// Changes an image under the exclusive lock. Acquiring the lock breaks the stale lock of a dead client.
+async fn with_lock(
+    pool: &Pool,
+    image_id: &str,
+    change: impl AsyncFnOnce(&Image) -> lusd_ceph::Result<()>,
 ) -> Result<()> {
     if let Some(missing) = pool.image_chain(image_id, &[]).await?.missing {
         return Err(Failure::not_found(missing.to_string()));
@@ -134,7 +142,7 @@ pub(super) async fn set_metadata_locked(
     let image = Image::open_by_id(pool, image_id, OpenMode::ReadWrite).await?;
     let marked = async {
         image.lock_acquire().await?;
-        image.set_metadata(key, value).await
+        change(&image).await
     };
     let marked = marked.await;
     image.close().await?;
@@ -174,10 +182,11 @@ pub(super) async fn reacquire(
         Some(from) => return Err(Failure::invalid(format!("{from} is not an image"))),
     };
     // List the lock holders before the map is read again, so that a daemon's new client is not taken for a foreign one.
-    let lockers =
-        image::lockers(&image::pool(&session.cluster, &found.image).await?, &found.image_id).await?;
+    let pool = image::pool(&session.cluster, &found.image).await?;
+    let lockers = image::lockers(&pool, &found.image_id).await?;
     session.claimed()?;
     if from.is_some() {
+        pool.drop_inherited_marks(&found.image_id).await?;
         migrate::forget_lost(session, lu).await?;
     }
     let mut changed =
@@ -261,7 +270,7 @@ async fn find_own_image(
     let image = image::open_read_only_by_id(&pool, &spec, image_id).await?;
     let checked = async {
         image::check_servable(&pool, &image, &spec).await?;
-        Ok::<_, Failure>(image.metadata(ROLLBACK).await?)
+        Ok::<_, Failure>(image.metadata(Mark::Rollback.key()).await?)
     };
     let checked = checked.await;
     image.close().await?;
@@ -273,7 +282,7 @@ async fn find_own_image(
             let rebuilt = image.rebuild_object_map(progress("Rebuilding the object map")).await;
             image.close().await?;
             rebuilt?;
-            set_metadata_locked(&pool, image_id, ROLLBACK, None).await?;
+            remove_rollback_mark(&pool, image_id).await?;
         }
         Some(snapshot) => {
             return Err(Failure::new(

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use lus_map::change::disk_group;
 use lus_map::snapshot_set::SnapshotSet;
 use lus_map::{DiskGroup, GroupName, Iqn, Logins, LuId, LuName, LusMap, Timestamp, command};
-use lusd_ceph::{Counted, Errno, Image, ImageSnapshot, OpenMode};
+use lusd_ceph::{Counted, Errno, Image, ImageSnapshot, Mark, OpenMode};
 use tokio::sync::Mutex;
 
 use super::disk::Disk;
@@ -63,7 +63,7 @@ pub(super) async fn single(session: &Session, name: &LuName, snapshot: &str, rea
     let rolled_back = disk.with(OpenMode::ReadWrite, async |image| {
         mark(image, snapshot).await?;
         roll_back(&disk, image, snapshot).await?;
-        Ok(image.set_metadata(release::ROLLBACK, None).await?)
+        Ok(image.set_mark(Mark::Rollback, None).await?)
     });
     rolled_back.await.map_err(|failure| stays(failure.errno, &failure.message))?;
     release::reacquire(session, name, None, false).await.map_err(|failure| {
@@ -196,7 +196,7 @@ async fn roll_back_all(disks: &[Disk], snapshot: &str) -> Result<()> {
         rolled_back.await?;
     }
     for disk in disks {
-        release::set_metadata_locked(&disk.pool, &disk.image_id, release::ROLLBACK, None).await?;
+        release::remove_rollback_mark(&disk.pool, &disk.image_id).await?;
     }
     Ok(())
 }
@@ -230,10 +230,12 @@ async fn require_room(session: &Session, disks: &[Disk], snapshot: &str) -> Resu
 async fn preflight(session: &Session, disk: &Disk) -> Result<()> {
     let record = session.record(&disk.lu.id).await?;
     let locks = image::locks(&disk.pool, &disk.image_id, &disk.map, record.as_ref()).await?;
-    // Fail if a non-LUS client holds the image's lock, unless the LU is already offline (released). In that case the
-    // lock may be left over from an interrupted rollback. Acquiring the lock later waits until RADOS expires the dead
-    // client.
-    if let Some(lock) = locks.iter().find(|lock| lock.is_foreign() && !disk.lu.released) {
+    let key = Mark::Rollback.key();
+    let is_marked = disk.pool.image_header(&disk.image_id, &[key]).await?.metadata.contains_key(key);
+    let is_offline = disk.lu.released || is_marked;
+    // Fail if a non-LUS client holds the image's lock, unless the LU is already offline. In that case the lock may be
+    // left over from an interrupted rollback. Acquiring the lock later waits until RADOS expires the dead client.
+    if let Some(lock) = locks.iter().find(|lock| lock.is_foreign() && !is_offline) {
         return Err(Failure::new(
             Errno::EBUSY,
             format!("image {} is in use by {lock}; stop that client first", disk.spec),
@@ -245,14 +247,7 @@ async fn preflight(session: &Session, disk: &Disk) -> Result<()> {
         image::check_servable(&disk.pool, image, &disk.spec).await
     })
     .await?;
-    if !disk.lu.released
-        && !disk
-            .pool
-            .image_header(&disk.image_id, &[release::ROLLBACK])
-            .await?
-            .metadata
-            .contains_key(release::ROLLBACK)
-    {
+    if !is_offline {
         daemons::require_reopenable(session, &[disk.lu.id]).await?;
     }
     Ok(())
@@ -261,7 +256,7 @@ async fn preflight(session: &Session, disk: &Disk) -> Result<()> {
 /// Takes the image's lock and marks the image as being rolled back.
 async fn mark(image: &Image, snapshot: &str) -> Result<()> {
     image.lock_acquire().await?;
-    Ok(image.set_metadata(release::ROLLBACK, Some(snapshot)).await?)
+    Ok(image.set_mark(Mark::Rollback, Some(snapshot)).await?)
 }
 
 /// Rolls back an image that is locked and marked.
