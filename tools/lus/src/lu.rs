@@ -22,6 +22,7 @@ mod group;
 mod hold;
 mod identity;
 mod info;
+mod marks;
 mod migrate;
 mod mirror;
 mod names;

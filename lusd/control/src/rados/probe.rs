@@ -38,10 +38,13 @@ pub fn quarantine_reason(image: &ImageSpec, chain: &Chain, block_size: BlockSize
     }
     let (unit, block) = (chain.header.layout.contiguous(), block_size.bytes());
     if !unit.is_multiple_of(block.into()) {
-        let remove = command!("lus lu rm {} --keep-image --yes-i-really-mean-it", image);
+        let release = command!("lus lu release {}", image);
+        let copy = format!("{image}-restriped");
+        let deep_copy = command!("rbd deep cp --stripe-unit 4K --stripe-count 1 {} {}", image, copy);
+        let reacquire = command!("lus lu reacquire {} --image {}", image, copy);
         return Some(format!(
-            "its image has a stripe unit of {unit} bytes, so a crash could tear its blocks of {block} bytes; copy the \
-             image with a larger one, and remove the logical unit: {remove}"
+            "its image has a stripe unit of {unit} bytes, so a crash could tear its blocks of {block} bytes; to serve a \
+             copy with a larger one: {release} && {deep_copy} && {reacquire}"
         ));
     }
     let snapshot = chain.header.metadata.get(ROLLBACK)?;

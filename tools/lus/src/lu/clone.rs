@@ -14,7 +14,7 @@ use super::disk::Disk;
 use super::observe::FLATTENING;
 use super::release::LU_ID_KEY;
 use super::snap::snapshot_name;
-use super::{Identity, create, former};
+use super::{Identity, create, former, marks};
 use crate::cli::error::{Failure, Result};
 use crate::cli::fail_if_exists::{FailIfExists, creation};
 use crate::cli::output::Reply;
@@ -98,6 +98,7 @@ pub(super) async fn clone(
     let snapshot = match &source.snapshot {
         Some(name) => disk.snapshot(name).await?.name,
         None => {
+            marks::check_not_erasing(&disk).await?;
             let time: String = session
                 .claimed()?
                 .since
@@ -269,8 +270,11 @@ async fn register_clone(
         .image_id(spec.image())
         .await?
         .ok_or_else(|| Failure::not_found(format!("no such image {spec}")))?;
-    for key in [LU_ID_KEY, Mark::Rollback.key(), Mark::Erase.key(), former::KEY] {
+    for key in [LU_ID_KEY, former::KEY] {
         pool.set_image_metadata(&id, key, None).await?;
+    }
+    for mark in Mark::ALL {
+        marks::remove(pool, &id, mark).await?;
     }
     let settings = DiskSettings::of(&disk.map, &disk.lu).inherited();
     let identity = Identity { settings, ..Identity::default() }.or_like(&disk.lu);

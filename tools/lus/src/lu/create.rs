@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use super::former::{self, Former};
 use super::release::{RELEASE_POLL, RELEASE_WAIT};
 use super::shape::Shape;
-use super::{Identity, takeover};
+use super::{Identity, marks, takeover};
 use crate::cli::error::{Failure, Kind, Result};
 use crate::cli::fail_if_exists::creation;
 use crate::cli::output::Reply;
@@ -99,9 +99,6 @@ pub(super) async fn register_lu(
     if let Some(id) = &identity.id {
         wait_for_release(session, id, spec).await?;
     }
-    if let Backend::Rbd { image_id, .. } = &fit.backend {
-        pool.drop_inherited_marks(image_id).await?;
-    }
     let mut ask = identity.add_request(fit.backend);
     ask.pool_id = fit.pool_id;
     session.change(|map, origin| change::lu::add(map, origin, &ask)).await
@@ -152,6 +149,7 @@ pub(crate) async fn validate_image(
     let checked = async {
         image::check_servable(pool, &image, spec).await?;
         image::check_striping(&image, spec, block_size)?;
+        marks::check_not_copied(pool, spec, image.id()).await?;
         if let Err(failure) = image::check_journal(pool, &image, spec).await {
             // An earlier release may have served the image, and its disk must be able to return.
             let former = former::Former::read(pool, image.id()).await?;

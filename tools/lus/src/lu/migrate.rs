@@ -43,7 +43,7 @@ use self::client::{MigrationClient, destination, fence_previous_command, image_s
 use super::disk::{Disk, no_such_lu};
 use super::progress::progress;
 use super::release::{LU_ID_KEY, RELEASE_WAIT, found_in, set_metadata_locked};
-use super::{family, free_space};
+use super::{family, free_space, marks};
 use crate::cli::error::{Failure, Result};
 use crate::cli::output::{Reply, print_stderr};
 use crate::cli::signal::exit_on_signal;
@@ -427,10 +427,9 @@ impl Step<'_> {
         let id = match action {
             Action::Reopen | Action::Continue => return Ok(None),
             Action::Switch(id) => {
-                // The last command may have ended before it had corrected the metadata. Hosts may have used the new image
-                // since, so remove only the marks that cannot be its own.
+                // Hosts may have used the new image, so its metadata must not be replaced as a whole.
                 let to = image::pool(&client.cluster, &self.to).await?;
-                to.drop_inherited_marks(&id).await?;
+                marks::drop_from_parent((&to, &id), (&disk.pool, &disk.image_id)).await?;
                 id
             }
             Action::Prepare => {

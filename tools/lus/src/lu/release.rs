@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 use super::disk::no_such_lu;
 use super::progress::progress;
-use super::{migrate, takeover};
+use super::{marks, migrate, takeover};
 use crate::cli::error::{Failure, Result};
 use crate::cli::output::Reply;
 use crate::cli::size::Size;
@@ -184,9 +184,9 @@ pub(super) async fn reacquire(
     // List the lock holders before the map is read again, so that a daemon's new client is not taken for a foreign one.
     let pool = image::pool(&session.cluster, &found.image).await?;
     let lockers = image::lockers(&pool, &found.image_id).await?;
+    let rollback = marks::unfinished_rollback(&pool, &found.image, &found.image_id).await?;
     session.claimed()?;
     if from.is_some() {
-        pool.drop_inherited_marks(&found.image_id).await?;
         migrate::forget_lost(session, lu).await?;
     }
     let mut changed =
@@ -198,7 +198,9 @@ pub(super) async fn reacquire(
             command!("lus lu takeover {}", changed.map.lu_name(&lu.id))
         )
     });
-    let obstacles = Vec::from_iter(locked.into_iter().chain(remaining_suspension(&changed.map, &[lu.id])));
+    let obstacles = Vec::from_iter(
+        [rollback, locked, remaining_suspension(&changed.map, &[lu.id])].into_iter().flatten(),
+    );
     if !obstacles.is_empty() {
         changed.message = format!("logical unit '{name}' is reacquired, but {}", obstacles.join("\n"));
     }
@@ -312,6 +314,7 @@ async fn find_replacement_image(
         image::check_servable(&pool, &image, spec).await?;
         if image.id() != image_id {
             image::check_striping(&image, spec, lu.block_size)?;
+            marks::check_not_copied(&pool, spec, image.id()).await?;
         }
         Size(image.size())
             .in_blocks(lu.block_size)

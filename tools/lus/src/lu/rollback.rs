@@ -273,6 +273,8 @@ async fn roll_back(disk: &Disk, image: &Image, snapshot: &str) -> Result<()> {
     if !entries.iter().any(|entry| entry.is_named(snapshot) && entry.has_valid_object_map) {
         image.rebuild_object_map(progress("Rebuilding the object map again")).await?;
     }
+    // The half erased data is gone.
+    image.set_mark(Mark::Erase, None).await?;
     // That map's marks for unchanged objects refer to an older snapshot, so the next incremental backup would skip them.
     Ok(disk.pool.mark_objects_changed(&disk.image_id).await?)
 }

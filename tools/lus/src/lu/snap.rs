@@ -11,8 +11,8 @@ use lus_map::{LuName, Timestamp, command};
 use lusd_ceph::{Errno, ImageSnapshot, MigrationState, OpenMode, SnapshotEntry};
 
 use super::disk::Disk;
-use super::family;
 use super::hold::{self, HOLD_EXAMPLES, Tag};
+use super::{family, marks};
 use crate::cli::error::{Failure, Kind, Result};
 use crate::cli::fail_if_exists::{FailIfExists, creation};
 use crate::cli::options::Really;
@@ -199,8 +199,8 @@ impl Disk {
     /// Creates a snapshot of the LU's image.
     ///
     /// # Errors
-    /// EROFS if the holder of the image's lock rejects the request; EBUSY if the image has grown during an unfinished
-    /// migration.
+    /// EROFS if the holder of the image's lock rejects the request; EBUSY if the image is half rolled back, or has
+    /// grown during an unfinished migration.
     pub(super) async fn create(&self, session: &Session, name: &str) -> Result<Reply> {
         let spec = &self.spec;
         let created = || creation(false, format!("snapshot '{spec}@{name}' created"));
@@ -214,6 +214,9 @@ impl Disk {
         // This check precedes the first attempt, so a snapshot that only a repeated attempt finds is this command's.
         if self.snapshots().await?.iter().any(|snapshot| snapshot.name == name) {
             return found().await;
+        }
+        if let Some(why) = marks::unfinished_rollback(&self.pool, spec, &self.image_id).await? {
+            return Err(Failure::new(Errno::EBUSY, why));
         }
         session.claimed()?;
         self.check_not_grown_in_migration().await?;

@@ -36,6 +36,7 @@ use crate::cluster::{daemons, image};
 use crate::lu::disk::Disk;
 use crate::lu::family;
 use crate::lu::free_space::{self, Need};
+use crate::lu::marks;
 use crate::lu::progress::progress;
 use crate::lu::release::found_in;
 
@@ -273,6 +274,7 @@ impl Step<'_> {
         let copied = copied.await;
         to.close().await?;
         copied?;
+        marks::drop_from_parent((&disk.pool, &disk.image_id), (&self.from, old_id)).await?;
         Ok(self.from.copy_image_metadata(old_id, &disk.pool, &disk.image_id).await?)
     }
 
