@@ -119,6 +119,10 @@ if [ -d /run/systemd/system ]; then
     systemctl daemon-reload || :
 fi
 
+%preun -n ceph-mgr-lus
+# The manager has compiled the module there.
+rm -rf %{_datadir}/ceph/mgr/lus/__pycache__
+
 %files
 %license %{_datadir}/licenses/lus
 %config(noreplace) %{_sysconfdir}/default/ceph-lus-api
