@@ -137,12 +137,12 @@ impl PortalCommand {
                 }
                 let request = AddPortal { address: *address, port: *port, prefer: prefer.clone() };
                 let added = session.change(|map, origin| floating::add(map, origin, &request)).await?;
-                await_active(session, address.ip(), added).await
+                await_active(session, address.ip(), None, added).await
             }
             Self::Move { address, daemon } => {
                 let moved =
                     session.change(|map, origin| floating::move_to(map, origin, *address, daemon)).await?;
-                await_active(session, *address, moved).await
+                await_active(session, *address, Some(daemon), moved).await
             }
             Self::Rm { address, really } => {
                 if !really.yes {
@@ -162,11 +162,21 @@ impl PortalCommand {
     }
 }
 
-/// Waits briefly until the portal is active, and adds its state to the reply.
-async fn await_active(session: &Session, ip: IpAddr, changed: ChangeOutcome) -> Result<Reply> {
+/// Waits briefly until the portal is active, and adds its state to the reply. Fails if the daemon `wanted` cannot
+/// activate it.
+async fn await_active(
+    session: &Session,
+    ip: IpAddr,
+    wanted: Option<&DaemonId>,
+    changed: ChangeOutcome,
+) -> Result<Reply> {
     let (until, mut map) = (Instant::now() + ACTIVATION_WAIT, changed.map.clone());
     let note = loop {
         let Some(portal) = map.floating_portal(ip) else { break "the portal has been removed".to_owned() };
+        if let Some(refused) = portal.refused.iter().find(|instance| Some(&instance.id) == wanted) {
+            let why = format!("lus.{} cannot activate portal {ip}; see lus health detail", refused.id);
+            return Err(Failure::new(Errno::EADDRNOTAVAIL, why));
+        }
         if let Some(holder) = map.portal_holder(portal).filter(|_| map.is_portal_active(portal)) {
             break format!("the portal is active on lus.{}", holder.id);
         }
