@@ -33,7 +33,7 @@ use lusd_control::map::reconnect::Reconnector;
 use lusd_control::map::register::{self, EndReason, Registration};
 use lusd_control::map::rolling_restart::RollingRestart;
 use lusd_control::map::view::LocalDaemon;
-use lusd_control::map::{location, restored, secrets};
+use lusd_control::map::{location, logins, restored, secrets};
 use lusd_control::mgr_reporter::MgrReporter;
 use lusd_control::portals::{self, PortalFinder};
 use lusd_control::rados::Rados;
@@ -701,15 +701,21 @@ impl Running {
         earlier: Option<RestartState>,
         lived: Duration,
     ) -> anyhow::Result<RunOutcome> {
+        let is_restore = matches!(reason, EndReason::Replaced(_) | EndReason::PoolReplaced);
+        // List the hosts before their sessions are reset.
+        let lost = matches!(reason, EndReason::PoolReplaced).then(|| {
+            let me = self.config.id.clone();
+            let connected =
+                logins::connected(&self.service.tasks.login_tracker, &me, self.store.origin().when);
+            restored::LostRecord { me, connected }
+        });
         self.plane.end(&reason).await?;
-        if let EndReason::Replaced(_) = reason
-            && let Ok(pool) = self.control.pool(&self.config.pool, None).await
-        {
+        if is_restore && let Ok(pool) = self.control.pool(&self.config.pool, None).await {
             let before = self.plane.map_watch().map();
             let control = librbd::client(self.control.clone())?;
             let fencer = Arc::new(Fencer::new(control, self.config.blocklist_expire));
             tokio::join!(
-                restored::protect(MapStore::open(&pool), &before),
+                restored::protect(MapStore::open(&pool), &before, lost),
                 restored::fence_unlisted(MapStore::open(&pool), &fencer, &before),
             );
         }
@@ -718,9 +724,7 @@ impl Running {
         let hang = self.plane.await_hang().await;
         // A restore is no failure of the daemon, and must not lengthen its next pause. Neither does a hang, because the
         // search for its cause needs the daemon back, and each round takes seconds by itself.
-        let earlier = earlier.filter(|_| {
-            (hang.is_none() || !self.config.suspends_disks) && !matches!(reason, EndReason::Replaced(_))
-        });
+        let earlier = earlier.filter(|_| (hang.is_none() || !self.config.suspends_disks) && !is_restore);
         if let Some(hang) = hang {
             evidence::report_hang(hang).await;
         }

@@ -21,6 +21,7 @@ use std::time::Duration;
 use lus_map::change::known;
 use lus_map::{
     Change, Code, DaemonId, Epoch, InstanceKey, Iqn, Login, LoginWatermark, Logins, LunMapping, LusMap,
+    Timestamp,
 };
 use lus_map_store::{LoginStore, MapStore, StoreError};
 use lusd_common::health::HealthChecks;
@@ -59,6 +60,22 @@ pub struct LoginRecorder {
     release_at: Instant,
     release_interval: Backoff,
     health_checks: Arc<HealthChecks>,
+}
+
+fn to_login(
+    (target, initiator, portal): &Names,
+    me: &DaemonId,
+    since: Epoch,
+    when: Timestamp,
+) -> Option<Login> {
+    let daemon = portal.map_or_else(|| me.clone(), portal_id);
+    Some(Login { target: target.parse().ok()?, initiator: initiator.clone(), daemon, since, when })
+}
+
+/// The entries of the login record for the hosts that are connected to the daemon `me`.
+pub fn connected(tracker: &LoginTracker, me: &DaemonId, when: Timestamp) -> Vec<Login> {
+    let hosts = tracker.to_write(true).enter;
+    hosts.iter().filter_map(|(names, since)| to_login(names, me, *since, when)).collect()
 }
 
 impl LoginRecorder {
@@ -198,11 +215,7 @@ impl LoginRecorder {
 
     async fn write(&self, due: &RecordChanges) -> Result<(), StoreError> {
         let when = self.store.origin().when;
-        let login = |(target, initiator, portal): &Names, since| {
-            let daemon = portal.map_or_else(|| self.me.id.clone(), portal_id);
-            let target = target.parse().ok()?;
-            Some(Login { target, initiator: initiator.clone(), daemon, since, when })
-        };
+        let login = |names, since| to_login(names, &self.me.id, since, when);
         let entered: Vec<Login> =
             due.enter.iter().filter_map(|(names, since)| login(names, *since)).collect();
         self.logins.add_logins(&entered).await?;

@@ -8,6 +8,7 @@ mod causes;
 mod declared_down;
 mod key;
 mod monitors;
+mod new_pool;
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -63,6 +64,7 @@ impl Reconnector {
             reason = self.until_key_changes() => reason,
             reason = self.until_monitors_are_lost() => reason,
             reason = self.until_declared_down() => reason,
+            reason = self.until_pool_is_replaced() => reason,
             never = self.follow_monitors() => match never {},
         }
     }

@@ -259,6 +259,9 @@ pub enum EndReason {
     /// The LUS map in which the daemon registered was replaced by another one, for example by `lus map restore`.
     #[error("{0}")]
     Replaced(String),
+    /// The map's pool was deleted, and the map was restored into a new one.
+    #[error("the LUS map was restored into a new pool")]
+    PoolReplaced,
     /// Caps for the map's pool were restored. Existing clients keep the caps that they connected with, so the daemon
     /// has to restart.
     #[error("caps for the map's pool were restored, and apply to new clients only")]

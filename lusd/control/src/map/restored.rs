@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lus_map::change::restore::{conflicts, protect_luns};
-use lus_map::{ClientAddr, Iqn, LusMap};
+use lus_map::{ClientAddr, DaemonId, Epoch, Iqn, Login, LusMap};
 use lus_map_store::{LoginStore, MapStore, StoreError};
 use tracing::{error, warn};
 
@@ -17,10 +17,18 @@ use crate::rados::fencer::Fencer;
 /// The timeout of each of these steps, which delay the daemon's restart.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
+/// What a daemon knows of a login record that was deleted with the map's pool.
+pub struct LostRecord {
+    /// This daemon.
+    pub me: DaemonId,
+    /// The hosts that were connected to it.
+    pub connected: Vec<Login>,
+}
+
 /// Applies [`protect_luns`] to the new map in `store`, so that no LUN number that a host cached under the old map
 /// `before` points to a different disk. `store` must not have read an earlier map. The daemon serves nothing meanwhile.
-pub async fn protect(store: MapStore, before: &LusMap) {
-    match tokio::time::timeout(TIMEOUT, try_protect(&store, before)).await {
+pub async fn protect(store: MapStore, before: &LusMap, lost: Option<LostRecord>) {
+    match tokio::time::timeout(TIMEOUT, try_protect(&store, before, lost)).await {
         Ok(Ok(())) => {}
         Ok(Err(error)) => {
             error!(%error, "cannot protect the LUN numbers that hosts know from the previous map")
@@ -31,12 +39,21 @@ pub async fn protect(store: MapStore, before: &LusMap) {
     }
 }
 
-async fn try_protect(store: &MapStore, before: &LusMap) -> Result<(), StoreError> {
+async fn try_protect(store: &MapStore, before: &LusMap, lost: Option<LostRecord>) -> Result<(), StoreError> {
     let mut targets: Vec<Iqn> =
         before.all_luns().chain(before.all_quarantined_luns()).map(|lun| lun.target.clone()).collect();
     targets.sort();
     targets.dedup();
-    let logins = LoginStore::new(store.objects()).read(&targets).await?;
+    let record = LoginStore::new(store.objects());
+    let mut logins = record.read(&targets).await?;
+    if let Some(LostRecord { me, connected }) = lost {
+        record.add_logins(&connected).await?;
+        // Other daemons have other hosts, so assume that every host knows its LUNs. An empty name stands for all hosts.
+        let (since, when) = (Epoch(0), store.origin().when);
+        for target in targets {
+            logins.insert(Login { target, initiator: String::new(), daemon: me.clone(), since, when });
+        }
+    }
     let map = store.load().await?;
     for lun in conflicts(&map, before, &logins) {
         warn!(target = %lun.target, lun = %lun.lun, "unmapping a restored LUN: a host knows another disk under its number");
