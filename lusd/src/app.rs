@@ -328,7 +328,14 @@ async fn register(
     let mut config = options::with_central(config, &control, environment, health_checks).await?;
     let (store, map) = step("the LUS map", register::open_map(&control, &config.pool)).await?;
     register::check_enabled(&map)?;
-    if let Some(earlier) = earlier {
+    let map = match earlier.is_some_and(|earlier| earlier.has_checked_luns) {
+        true => map,
+        false => {
+            step("the daemons that ran before the restore", restored::await_survivor(&store, map, &config.id))
+                .await?
+        }
+    };
+    if let Some(earlier) = earlier.filter(|_| !restored::has_old_instance(&map, &config.id)) {
         register::check_not_superseded(&map, &config.id, earlier.up_from)?;
     }
     evidence::commit_saved(&config, &store).await?;
@@ -710,8 +717,11 @@ impl Running {
             restored::LostRecord { me, connected }
         });
         self.plane.end(&reason).await?;
+        let mut has_checked_luns = false;
         if is_restore && let Ok(pool) = self.control.pool(&self.config.pool, None).await {
             let before = self.plane.map_watch().map();
+            // The daemon may have started with the empty map of `lus init`.
+            has_checked_luns = before.targets().next().is_some();
             let control = librbd::client(self.control.clone())?;
             let fencer = Arc::new(Fencer::new(control, self.config.blocklist_expire));
             tokio::join!(
@@ -728,7 +738,8 @@ impl Running {
         if let Some(hang) = hang {
             evidence::report_hang(hang).await;
         }
-        Ok(RunOutcome::Restart(RestartState::next(earlier, lived, self.plane.key().up_from)))
+        let next = RestartState::next(earlier, lived, self.plane.key().up_from);
+        Ok(RunOutcome::Restart(RestartState { has_checked_luns, ..next }))
     }
 
     /// Shuts down cleanly. Any RADOS client that cannot be shut down in time is blocklisted by the daemon's next run.

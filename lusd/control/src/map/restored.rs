@@ -1,21 +1,61 @@
-//! A daemon's last steps before it restarts because the LUS map was replaced. The daemon keeps a LUN number that a host
+//! What daemons do after the LUS map was replaced. Before it restarts, a daemon keeps a LUN number that a host
 //! has cached from pointing to a different disk, and fences the daemons' RADOS clients that the new map lacks.
 //!
 //! `lus map restore` takes care of both if it can read the old map. If the old map was lost, only the running daemons
-//! still have a copy.
+//! still have a copy. So a daemon that starts without one first waits for them.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use lus_map::backup::EPOCHS_SKIPPED;
 use lus_map::change::restore::{conflicts, protect_luns};
-use lus_map::{ClientAddr, DaemonId, Epoch, Iqn, Login, LusMap};
+use lus_map::{ClientAddr, DaemonId, DaemonInstance, Epoch, Iqn, Login, LusMap};
 use lus_map_store::{LoginStore, MapStore, StoreError};
+use tokio::time::Instant;
 use tracing::{error, warn};
 
 use crate::rados::fencer::Fencer;
 
 /// The timeout of each of these steps, which delay the daemon's restart.
 const TIMEOUT: Duration = Duration::from_secs(20);
+/// How long a running daemon may need to notice a restore and restart. It reads the map at least every 10 s.
+const SURVIVOR_WAIT: Duration = Duration::from_secs(15);
+const SURVIVOR_POLL: Duration = Duration::from_millis(250);
+
+fn predates_restore(map: &LusMap, daemon: &DaemonInstance) -> bool {
+    map.epoch().0.saturating_sub(daemon.up_from.0) >= EPOCHS_SKIPPED
+}
+
+/// Whether the newest instance of a daemon is from before a restore. Its epoch may then be from another map than that of
+/// the daemon's last run, so the two cannot be compared.
+pub fn has_old_instance(map: &LusMap, id: &DaemonId) -> bool {
+    map.daemon(id).is_some_and(|daemon| predates_restore(map, daemon))
+}
+
+/// Whether `map` was restored, no daemon has registered since, and a daemon other than `me` may have been running.
+fn expects_survivor(map: &LusMap, me: &DaemonId) -> bool {
+    map.leader().is_none()
+        && map.daemons().all(|daemon| predates_restore(map, daemon))
+        && map.daemons().any(|daemon| daemon.id != *me && daemon.state.is_up())
+}
+
+/// Gives the other daemons time to [`protect`] a restored map, which each does before it registers. Returns the latest
+/// map.
+///
+/// # Errors
+/// If the map cannot be read.
+pub async fn await_survivor(
+    store: &MapStore,
+    mut map: Arc<LusMap>,
+    me: &DaemonId,
+) -> Result<Arc<LusMap>, StoreError> {
+    let deadline = Instant::now() + SURVIVOR_WAIT;
+    while expects_survivor(&map, me) && Instant::now() < deadline {
+        tokio::time::sleep(SURVIVOR_POLL).await;
+        map = store.latest().await?;
+    }
+    Ok(map)
+}
 
 /// What a daemon knows of a login record that was deleted with the map's pool.
 pub struct LostRecord {

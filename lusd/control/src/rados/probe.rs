@@ -49,7 +49,11 @@ pub fn quarantine_reason(image: &ImageSpec, chain: &Chain, block_size: BlockSize
     }
     let snapshot = chain.header.metadata.get(ROLLBACK)?;
     let resume = command!("lus lu snap rollback {} {} --yes-i-really-mean-it", image, snapshot);
-    Some(format!("its image is half rolled back; to finish the rollback: {resume}"))
+    let accept = command!("lus lu reacquire {} --yes-i-really-mean-it", image);
+    Some(format!(
+        "its image is half rolled back; to finish the rollback: {resume}; if that snapshot is gone, to serve the mixed \
+         data: {accept}"
+    ))
 }
 
 /// The description of [`Error::UnsafeOption`], with the remedy. `None` for other errors.

@@ -47,6 +47,12 @@ pub(crate) async fn fetch(session: &Session, map: &LusMap) -> DaemonReports {
         .without_outdated(map, &epochs_of(&status))
 }
 
+/// The highest epoch that a daemon has reported, or 0 if the manager does not answer.
+pub(crate) async fn newest_epoch(session: &Session) -> Epoch {
+    let status = session.mgr_command("service status").await.unwrap_or_default();
+    epochs_of(&status).into_values().max().unwrap_or(Epoch(0))
+}
+
 /// Finds the daemons that are up in `map` but whose RADOS client is not among the `clients` that answered the notify.
 /// Returns the IDs of the daemons that can be identified through the service map `entries`, and a count of the rest.
 fn silent(

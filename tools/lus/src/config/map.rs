@@ -33,6 +33,7 @@ use crate::cli::container;
 use crate::cli::error::{Failure, Result};
 use crate::cli::options::reject_dash;
 use crate::cli::output::{Reply, count, first_few, print_stderr};
+use crate::cluster::daemon_reports;
 use crate::cluster::protection;
 use crate::cluster::session::Session;
 
@@ -207,6 +208,11 @@ impl RestoreArgs {
             ExistingMap::Nothing => None,
         };
         let configured = there.filter(|map| map.lus().next().is_some() || map.targets().next().is_some());
+        // If the whole pool was lost, only the running daemons know their epoch.
+        let epoch = match configured {
+            Some(_) => epoch,
+            None => epoch.max(daemon_reports::newest_epoch(session).await),
+        };
         let secrets = SecretsRestore::plan(session, &self.file, &backup, there).await?;
         let baseline = access::baseline(there, &backup);
         let mut risks = Findings::new(&self.confirmation);

@@ -110,7 +110,10 @@ pub(crate) async fn run(global: &Global) -> Result<Reply> {
         Ok(None) => session.load_or_create_map().await.map(|_| {
             let auth =
                 if pool == LUS_POOL { "lus daemon auth ID" } else { "lus --lus-pool POOL daemon auth ID" };
-            reply.note("LUS map created").note(format!("next, for each daemon: {auth}"))
+            reply
+                .note("LUS map created")
+                .note(format!("next, for each daemon: {auth}"))
+                .note("if an earlier map was lost, restore its backup instead, with lus map restore")
         }),
         Err(failure) => Err(failure),
     };

@@ -20,7 +20,12 @@ impl Reconnector {
                 continue;
             }
             let Ok(pool) = self.control.pool(&self.pool, None).await else { continue };
-            let Ok(map) = MapStore::open(&pool).load().await else { continue };
+            let map = match MapStore::open(&pool).load().await {
+                Ok(map) => map,
+                // A request to a deleted pool reaches no OSD, so nothing else shows the fence.
+                Err(error) if error.is_fenced() => return EndReason::Fenced(error.to_string()),
+                Err(_) => continue,
+            };
             // Ask again, because the map may just have been restored into the daemon's own pool.
             if map.epoch() > self.follow.map().epoch() && self.is_own_map_gone().await {
                 return EndReason::PoolReplaced;
