@@ -175,7 +175,7 @@ async fn await_active(
         let Some(portal) = map.floating_portal(ip) else { break "the portal has been removed".to_owned() };
         if let Some(refused) = portal.refused.iter().find(|instance| Some(&instance.id) == wanted) {
             let why = format!("lus.{} cannot activate portal {ip}; see lus health detail", refused.id);
-            return Err(Failure::new(Errno::EADDRNOTAVAIL, why));
+            return Err(Failure::new(Errno::EHOSTDOWN, why));
         }
         if let Some(holder) = map.portal_holder(portal).filter(|_| map.is_portal_active(portal)) {
             break format!("the portal is active on lus.{}", holder.id);

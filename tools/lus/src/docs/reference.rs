@@ -57,7 +57,7 @@ Exit codes that scripts may need to distinguish:
 | 95 | ENOTSUP | a daemon cannot take part in a migration: it is too old, or has no address for links |
 | 108 | ESHUTDOWN | the RADOS client of the command was fenced or blocklisted |
 | 110 | ETIMEDOUT | the operation timed out; if the command was making a change, the change may or may not have been applied |
-| 112 | EHOSTDOWN | the destination daemon is not up, or is out |
+| 112 | EHOSTDOWN | the destination daemon is not up, is out, or cannot activate the floating portal |
 | 125 | ECANCELED | the command stalled, and meanwhile another `lus` command took over or abandoned its operation |
 
 Other errors of Ceph and of the operating system keep their own numbers.
