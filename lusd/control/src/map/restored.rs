@@ -1,4 +1,4 @@
-//! What daemons do after the LUS map was replaced. Before it restarts, a daemon keeps a LUN number that a host
+//! Protects the hosts after the LUS map was replaced. Before it restarts, a daemon keeps a LUN number that a host
 //! has cached from pointing to a different disk, and fences the daemons' RADOS clients that the new map lacks.
 //!
 //! `lus map restore` takes care of both if it can read the old map. If the old map was lost, only the running daemons
@@ -57,7 +57,7 @@ pub async fn await_survivor(
     Ok(map)
 }
 
-/// What a daemon knows of a login record that was deleted with the map's pool.
+/// One daemon's part of a login record that was deleted with the map's pool.
 pub struct LostRecord {
     /// This daemon.
     pub me: DaemonId,
