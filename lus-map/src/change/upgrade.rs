@@ -59,16 +59,18 @@ pub fn finish(map: &LusMap, origin: &Origin, own: &str, force: bool) -> Result<C
     if !old.is_empty() && !force {
         return Err(Refusal::NotUpgraded(old));
     }
+    let features = match old.is_empty() {
+        true => "all features can be used",
+        false => "some daemons still run an older version; see lus upgrade status",
+    };
     let mut meta = map.meta().clone();
     meta.flags.retain(|flag| level_of(flag).is_none());
     if meta.flags == map.meta().flags {
-        return Ok(Change::Already {
-            message: "no upgrade is in progress: all features can be used".to_owned(),
-        });
+        return Ok(Change::Already { message: format!("no upgrade is in progress: {features}") });
     }
     let mut draft = Draft::new(map, origin);
     draft.put(&meta);
-    draft.finish("upgrade finish".to_owned(), "upgrade finished: all features can be used".to_owned())
+    draft.finish("upgrade finish".to_owned(), format!("upgrade finished: {features}"))
 }
 
 /// During an upgrade, rejects changes that would leave a map entry in a format that the old daemons cannot modify. An
@@ -168,6 +170,8 @@ mod tests {
         let started = led_by(&then(&mixed(0), 0, start), "a");
         for map in [without(&started, "b"), started] {
             assert_eq!(finish(&map, &now(&map), "1", false), Err(Refusal::NotUpgraded(vec![id("b")])));
+            let forced = finish(&map, &now(&map), "1", true).unwrap();
+            assert!(forced.message().contains("still run an older version"), "{}", forced.message());
             assert_eq!(
                 then(&map, 0, |map, origin| finish(map, origin, "1", true)).upgrade_writer_limit(),
                 None
