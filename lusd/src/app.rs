@@ -20,7 +20,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-use anyhow::{Context, bail};
+use anyhow::{Context, anyhow, bail};
 use lus_map::{Code, HealthSubject, InstanceKey};
 use lus_map_store::{LoginStore, MapStore, RecordStore, SecretWatch};
 use lusd_ceph::Cluster;
@@ -38,7 +38,6 @@ use lusd_control::mgr_reporter::MgrReporter;
 use lusd_control::portals::{self, PortalFinder};
 use lusd_control::rados::Rados;
 use lusd_control::rados::clients::DataClient;
-use lusd_control::rados::fencer::Fencer;
 use lusd_control::rados::librbd::{self, Ceph};
 use lusd_control::self_isolation::SelfIsolation;
 use lusd_nvme_tcp::ports::Ports;
@@ -68,6 +67,7 @@ mod connect;
 mod front_end;
 mod limits;
 mod options;
+mod restore;
 pub mod retry;
 mod security_health;
 
@@ -200,12 +200,17 @@ pub async fn run(
         }
         // Another daemon may already be waiting for this one's floating addresses.
         helper.send(Request::Reset);
-        let ended = running.end_instance(reason, earlier, begun.elapsed()).await?;
+        let mut stop = async || {
+            tokio::select! {
+                _ = terminate.recv() => anyhow!("terminated while preparing to restart"),
+                _ = interrupt.recv() => anyhow!("interrupted while preparing to restart"),
+            }
+        };
+        let ended = running.end_instance(reason, earlier, begun.elapsed(), stop()).await?;
         // Check for a pending signal, which would be lost across the re-exec.
         return tokio::select! {
             biased;
-            _ = terminate.recv() => bail!("terminated while preparing to restart"),
-            _ = interrupt.recv() => bail!("interrupted while preparing to restart"),
+            error = stop() => Err(error),
             () = std::future::ready(()) => Ok(ended),
         };
     }
@@ -701,36 +706,23 @@ impl Running {
     }
 
     /// Ends this run of the daemon. The process then restarts, unless a newer process has registered with the same
-    /// daemon ID.
+    /// daemon ID. `stop` resolves on a termination signal.
     async fn end_instance(
         self,
         reason: EndReason,
         earlier: Option<RestartState>,
         lived: Duration,
+        stop: impl Future<Output = anyhow::Error>,
     ) -> anyhow::Result<RunOutcome> {
         let is_restore = matches!(reason, EndReason::Replaced(_) | EndReason::PoolReplaced);
         // List the hosts before their sessions are reset.
-        let lost = matches!(reason, EndReason::PoolReplaced).then(|| {
-            let me = self.config.id.clone();
-            let connected =
-                logins::connected(&self.service.tasks.login_tracker, &me, self.store.origin().when);
-            restored::LostRecord { me, connected }
+        let lost_logins = matches!(reason, EndReason::PoolReplaced).then(|| {
+            logins::connected(&self.service.tasks.login_tracker, &self.config.id, self.store.origin().when)
         });
         self.plane.end(&reason).await?;
-        let mut has_checked_luns = false;
-        if is_restore && let Ok(pool) = self.control.pool(&self.config.pool, None).await {
-            let before = self.plane.map_watch().map();
-            // The daemon may have started with the empty map of `lus init`.
-            has_checked_luns = before.targets().next().is_some();
-            let control = librbd::client(self.control.clone())?;
-            let fencer = Arc::new(Fencer::new(control, self.config.blocklist_expire));
-            tokio::join!(
-                restored::protect(MapStore::open(&pool), &before, lost),
-                restored::fence_unlisted(MapStore::open(&pool), &fencer, &before),
-            );
-        }
         // Hosts must not wait in the backlog of a listener that nobody accepts from.
         process::discard_stored_listeners();
+        let has_checked_luns = is_restore && self.prepare_restored_map(lost_logins, stop).await?;
         let hang = self.plane.await_hang().await;
         // A restore is no failure of the daemon, and must not lengthen its next pause. Neither does a hang, because the
         // search for its cause needs the daemon back, and each round takes seconds by itself.

@@ -4,23 +4,29 @@
 //! `lus map restore` takes care of both if it can read the old map. If the old map was lost, only the running daemons
 //! still have a copy. So a daemon that starts without one first waits for them.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::anyhow;
 use lus_map::backup::EPOCHS_SKIPPED;
 use lus_map::change::restore::{conflicts, protect_luns};
-use lus_map::{ClientAddr, DaemonId, DaemonInstance, Epoch, Iqn, Login, LusMap};
+use lus_map::{ClientAddr, DaemonId, DaemonInstance, Epoch, Iqn, Login, Logins, LusMap};
 use lus_map_store::{LoginStore, MapStore, StoreError};
-use tokio::time::Instant;
+use tokio::time::{sleep, timeout};
 use tracing::{error, warn};
 
 use crate::rados::fencer::Fencer;
 
 /// The timeout of each of these steps, which delay the daemon's restart.
 const TIMEOUT: Duration = Duration::from_secs(20);
-/// How long a running daemon may need to notice a restore and restart. It reads the map at least every 10 s.
-const SURVIVOR_WAIT: Duration = Duration::from_secs(15);
+/// The timeout for the login record, whose placement group can be down while that of the map is not.
+const RECORD_TIMEOUT: Duration = Duration::from_secs(4);
+/// The number of polls for a running daemon, which take 15 s in all. Such a daemon reads the map at least every 10 s.
+/// A deadline would also count the time in which RADOS answers neither of the two.
+const SURVIVOR_POLLS: u32 = 60;
 const SURVIVOR_POLL: Duration = Duration::from_millis(250);
+const NO_ANSWER: &str = "RADOS does not answer";
 
 fn predates_restore(map: &LusMap, daemon: &DaemonInstance) -> bool {
     map.epoch().0.saturating_sub(daemon.up_from.0) >= EPOCHS_SKIPPED
@@ -39,7 +45,7 @@ fn expects_survivor(map: &LusMap, me: &DaemonId) -> bool {
         && map.daemons().any(|daemon| daemon.id != *me && daemon.state.is_up())
 }
 
-/// Gives the other daemons time to [`protect`] a restored map, which each does before it registers. Returns the latest
+/// Gives the other daemons time to [`Survivor::protect`] a restored map, which each does before it registers. Returns the latest
 /// map.
 ///
 /// # Errors
@@ -49,57 +55,94 @@ pub async fn await_survivor(
     mut map: Arc<LusMap>,
     me: &DaemonId,
 ) -> Result<Arc<LusMap>, StoreError> {
-    let deadline = Instant::now() + SURVIVOR_WAIT;
-    while expects_survivor(&map, me) && Instant::now() < deadline {
-        tokio::time::sleep(SURVIVOR_POLL).await;
+    for _ in 0..SURVIVOR_POLLS {
+        if !expects_survivor(&map, me) {
+            break;
+        }
+        sleep(SURVIVOR_POLL).await;
         map = store.latest().await?;
     }
     Ok(map)
 }
 
-/// One daemon's part of a login record that was deleted with the map's pool.
-pub struct LostRecord {
+/// A daemon's knowledge of its hosts' LUNs from before a restore.
+pub struct Survivor {
     /// This daemon.
     pub me: DaemonId,
-    /// The hosts that were connected to it.
-    pub connected: Vec<Login>,
+    /// The replaced map.
+    pub before: Arc<LusMap>,
+    /// The hosts that were connected to this daemon, if the login record was deleted with the map's pool.
+    pub lost_logins: Option<Vec<Login>>,
 }
 
-/// Applies [`protect_luns`] to the new map in `store`, so that no LUN number that a host cached under the old map
-/// `before` points to a different disk. `store` must not have read an earlier map. The daemon serves nothing meanwhile.
-pub async fn protect(store: MapStore, before: &LusMap, lost: Option<LostRecord>) {
-    match tokio::time::timeout(TIMEOUT, try_protect(&store, before, lost)).await {
-        Ok(Ok(())) => {}
-        Ok(Err(error)) => {
-            error!(%error, "cannot protect the LUN numbers that hosts know from the previous map")
-        }
-        Err(_) => error!(
-            "cannot protect the LUN numbers that hosts know from the previous map: RADOS does not answer"
-        ),
+/// The result of [`Survivor::protect`].
+#[derive(Debug)]
+pub enum Protection {
+    /// No LUN number that a host has cached points to a different disk.
+    Done,
+    /// The attempt has failed. The daemon must keep the old map and try again.
+    Retry(anyhow::Error),
+    /// The attempt has failed, and this daemon is fenced or another one already serves the new map. Waiting would only
+    /// delay the failover of this daemon's disks.
+    Abandoned(anyhow::Error),
+}
+
+impl Survivor {
+    /// Applies [`protect_luns`] to the new map in `store`, so that no LUN number that a host cached under the old map
+    /// points to a different disk. `store` must not have read an earlier map. The daemon serves nothing meanwhile.
+    pub async fn protect(&self, store: &MapStore) -> Protection {
+        let mut is_served = false;
+        let attempt = async {
+            let logins = self.logins(store).await;
+            let map = store.load().await?;
+            is_served = map.daemons().any(|daemon| daemon.id != self.me && !predates_restore(&map, daemon));
+            for lun in conflicts(&map, &self.before, &logins) {
+                warn!(target = %lun.target, lun = %lun.lun, "unmapping a restored LUN: a host may know another disk under its number");
+            }
+            while store
+                .update(|map, origin| protect_luns(map, origin, &self.before, &logins))
+                .await?
+                .changed()
+            {}
+            Ok::<(), StoreError>(())
+        };
+        let error = match timeout(TIMEOUT, attempt).await {
+            Ok(Ok(())) => return Protection::Done,
+            Ok(Err(error)) if error.is_fenced() => return Protection::Abandoned(error.into()),
+            Ok(Err(error)) => error.into(),
+            Err(_) => anyhow!(NO_ANSWER),
+        };
+        if is_served { Protection::Abandoned(error) } else { Protection::Retry(error) }
     }
-}
 
-async fn try_protect(store: &MapStore, before: &LusMap, lost: Option<LostRecord>) -> Result<(), StoreError> {
-    let mut targets: Vec<Iqn> =
-        before.all_luns().chain(before.all_quarantined_luns()).map(|lun| lun.target.clone()).collect();
-    targets.sort();
-    targets.dedup();
-    let record = LoginStore::new(store.objects());
-    let mut logins = record.read(&targets).await?;
-    if let Some(LostRecord { me, connected }) = lost {
-        record.add_logins(&connected).await?;
-        // Other daemons have other hosts, so assume that every host knows its LUNs. An empty name stands for all hosts.
-        let (since, when) = (Epoch(0), store.origin().when);
+    /// The hosts that may have cached LUNs of the old map. Without an intact login record, that is every host.
+    async fn logins(&self, store: &MapStore) -> Logins {
+        let luns = self.before.all_luns().chain(self.before.all_quarantined_luns());
+        let targets: Vec<Iqn> =
+            luns.map(|lun| &lun.target).collect::<BTreeSet<_>>().into_iter().cloned().collect();
+        let record = LoginStore::new(store.objects());
+        let recorded = async {
+            match &self.lost_logins {
+                // Other daemons have other hosts, so the record is still incomplete afterwards.
+                Some(connected) => record.add_logins(connected).await.map(|()| None),
+                None => record.read(&targets).await.map(Some),
+            }
+        };
+        match timeout(RECORD_TIMEOUT, recorded).await {
+            Ok(Ok(Some(logins))) => return logins,
+            Ok(Ok(None)) => {}
+            Ok(Err(error)) => {
+                warn!(%error, "cannot use the login record: assuming that all hosts are logged in")
+            }
+            Err(_) => warn!("timed out on the login record: assuming that all hosts are logged in"),
+        }
+        let (mut logins, since, when) = (Logins::default(), Epoch(0), store.origin().when);
         for target in targets {
-            logins.insert(Login { target, initiator: String::new(), daemon: me.clone(), since, when });
+            // An empty name stands for all hosts.
+            logins.insert(Login { target, initiator: String::new(), daemon: self.me.clone(), since, when });
         }
+        logins
     }
-    let map = store.load().await?;
-    for lun in conflicts(&map, before, &logins) {
-        warn!(target = %lun.target, lun = %lun.lun, "unmapping a restored LUN: a host knows another disk under its number");
-    }
-    while store.update(|map, origin| protect_luns(map, origin, before, &logins)).await?.changed() {}
-    Ok(())
 }
 
 /// Fences the data clients in the old map `before`, except those that the new map in `store` lists. The daemons' next
@@ -119,10 +162,13 @@ pub async fn fence_unlisted(store: MapStore, fencer: &Arc<Fencer>, before: &LusM
         let clients = before.daemons().flat_map(|daemon| daemon.data_addrs.iter().chain(&daemon.to_fence));
         fencer.fence_all(clients.filter(|addr| !is_listed(addr)).cloned().collect()).await
     };
-    let error = match tokio::time::timeout(TIMEOUT, fence).await {
+    let error = match timeout(TIMEOUT, fence).await {
         Ok(Ok(_)) => return,
         Ok(Err(error)) => error.to_string(),
-        Err(_) => "RADOS does not answer".to_owned(),
+        Err(_) => NO_ANSWER.to_owned(),
     };
     error!(%error, "cannot fence the clients that the new map does not list; health reports any lock that they keep");
 }
+
+#[cfg(test)]
+mod tests;

@@ -39,7 +39,7 @@ impl Reconnector {
 }
 
 /// Leaves a replaced map to the map watch. The daemon may have the last copy of the old map, and a restart from here
-/// would drop it before [`protect`](crate::map::restored::protect) has run.
+/// would drop it before [`protect`](crate::map::restored::Survivor::protect) has run.
 fn end_reason(map: &LusMap, map_created: Timestamp, me: &InstanceKey) -> Option<EndReason> {
     register::end_reason(map, me).filter(|_| map.meta().created == map_created)
 }
