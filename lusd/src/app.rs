@@ -336,8 +336,7 @@ async fn register(
     let map = match earlier.is_some_and(|earlier| earlier.has_checked_luns) {
         true => map,
         false => {
-            step("the daemons that ran before the restore", restored::await_survivor(&store, map, &config.id))
-                .await?
+            step("a running daemon to check the restored map", restored::await_survivor(&store, map)).await?
         }
     };
     if let Some(earlier) = earlier.filter(|_| !restored::has_old_instance(&map, &config.id)) {
@@ -651,7 +650,7 @@ impl Running {
             service,
             has_restarted,
         };
-        self.plane.end_on(TaskKind::Monitor, reconnector.run());
+        self.plane.end_on(TaskKind::AccessMonitor, reconnector.run());
     }
 
     /// Starts reporting the daemon's status to Ceph's service map.

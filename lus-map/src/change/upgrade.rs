@@ -61,7 +61,7 @@ pub fn finish(map: &LusMap, origin: &Origin, own: &str, force: bool) -> Result<C
     }
     let features = match old.is_empty() {
         true => "all features can be used",
-        false => "some daemons still run an older version; see lus upgrade status",
+        false => "some daemons have an older version; see lus upgrade status",
     };
     let mut meta = map.meta().clone();
     meta.flags.retain(|flag| level_of(flag).is_none());
@@ -171,7 +171,7 @@ mod tests {
         for map in [without(&started, "b"), started] {
             assert_eq!(finish(&map, &now(&map), "1", false), Err(Refusal::NotUpgraded(vec![id("b")])));
             let forced = finish(&map, &now(&map), "1", true).unwrap();
-            assert!(forced.message().contains("still run an older version"), "{}", forced.message());
+            assert!(forced.message().contains("have an older version"), "{}", forced.message());
             assert_eq!(
                 then(&map, 0, |map, origin| finish(map, origin, "1", true)).upgrade_writer_limit(),
                 None

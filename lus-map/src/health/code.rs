@@ -163,8 +163,8 @@ codes! {
         "the loss of one failure domain can stop the pool with the LUS map, and so every failover, while a pool of disks stays active", "give the LUS \
          pool the CRUSH rule and the size of that pool, with the commands that lus health detail shows";
     MapRefused "LUS_MAP_REFUSED" Err, "1 daemon cannot use the map", "{} daemons cannot use the map",
-        "a daemon's version is too old for the LUS map, or the daemon cannot read the map or the list of logged-in hosts", "upgrade the daemon, or see lus health \
-         detail for the cause";
+        "a daemon's version is too old for the LUS map, or the daemon cannot read the map or the list of logged-in hosts, or cannot update a \
+         restored map", "see lus health detail for the cause. Upgrade a daemon that is too old, but after a restore, leave the daemons running";
     PoolFull "LUS_POOL_FULL" Warn, "1 pool is full or nearly so", "{} reports of a pool that is full or nearly so",
         "a pool that holds logical units has little or no free space", "add OSDs, raise the pool's quota, or remove data";
     PoolSilent "LUS_POOL_SILENT" Warn, "1 pool does not answer", "{} reports of a pool that does not answer",

@@ -274,7 +274,7 @@ impl<F: FrontEnd> ControlPlane<F> {
         tasks.spawn(TaskKind::Monitor, resizes::follow(resized, service.clone()));
         if let Some(refresher) = setup.secrets {
             tasks.spawn(
-                TaskKind::Monitor,
+                TaskKind::AccessMonitor,
                 secrets::report(refresher, identity.pool.clone(), shared.service.health_checks.clone()),
             );
         }
@@ -449,8 +449,8 @@ impl<F: FrontEnd> ControlPlane<F> {
         &self.shared.me
     }
 
-    /// Returns the watch on the LUS map. Only a task of kind [`TaskKind::Monitor`] may keep a clone, because the
-    /// shutdown has to drop the last reference.
+    /// Returns the watch on the LUS map. Only a task of kind [`TaskKind::Monitor`] or [`TaskKind::AccessMonitor`] may keep a
+    /// clone, because the shutdown has to drop the last reference.
     pub fn map_watch(&self) -> &Arc<MapWatch> {
         &self.follow
     }
@@ -470,7 +470,7 @@ impl<F: FrontEnd> ControlPlane<F> {
         self.condition.clone()
     }
 
-    /// Returns the RADOS clients for images. Only a task of kind [`TaskKind::Monitor`] may keep them.
+    /// Returns the RADOS clients for images. The same tasks may keep them as for [`map_watch`](Self::map_watch).
     pub fn data_clients(&self) -> Arc<DataClients> {
         self.shared.clients.clone()
     }

@@ -5,26 +5,33 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use lus_map::Login;
+use lus_map::{Code, HealthSubject, Login, LusMap};
 use lus_map_store::MapStore;
 use lusd_control::map::restored::{self, Protection, Survivor};
 use lusd_control::rados::fencer::Fencer;
 use lusd_control::rados::librbd;
+use tokio::time::{sleep, timeout};
 use tracing::error;
 
 use super::Running;
 use super::retry::StartupReporter;
 
-/// There is no backoff, because a starting daemon registers as soon as the map can be written again.
+/// The pause between attempts. It is short, because a starting daemon registers as soon as the map can be written again,
+/// and the check must come first.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
-const CANNOT_CHECK: &str = "cannot check the restored LUNs against those that hosts know";
+/// How long these steps may delay the daemon's exit after a termination signal.
+const STOP_GRACE: Duration = Duration::from_secs(3);
+const WAITING: &str = "it keeps trying to protect the LUNs that hosts have cached. Do not restart it, because it may have \
+                       the last copy of the old map. It cannot update the restored map";
+const UNCHECKED: &str = "this daemon has not checked the restored LUNs. Unless another one has, log out each host whose \
+                         LUNs have changed since the backup";
 
 impl Running {
     /// Protects the LUN numbers that hosts know, and fences the clients that the new map lacks. Returns whether this daemon
     /// has checked the LUNs.
     ///
     /// # Errors
-    /// The output of `stop`, if it resolves after a failed attempt.
+    /// The output of `stop`, if it resolves meanwhile.
     pub(super) async fn prepare_restored_map(
         &self,
         lost_logins: Option<Vec<Login>>,
@@ -32,23 +39,28 @@ impl Running {
     ) -> anyhow::Result<bool> {
         let before = self.plane.map_watch().map();
         let survivor = Survivor { me: self.config.id.clone(), before: before.clone(), lost_logins };
-        let has_checked = self.protect_luns(&survivor, stop).await;
-        if let Ok(store) = self.open_new_map().await {
-            let fencer = Fencer::new(librbd::client(self.control.clone())?, self.config.blocklist_expire);
-            restored::fence_unlisted(store, &Arc::new(fencer), &before).await;
+        let mut steps =
+            pin!(async { tokio::join!(self.protect_luns(&survivor), self.fence_unlisted(&before)) });
+        tokio::select! {
+            // The daemon may have started with the empty map of `lus init`.
+            (has_checked, fenced) = &mut steps => fenced.map(|()| has_checked && before.targets().next().is_some()),
+            signal = stop => {
+                if timeout(STOP_GRACE, steps).await.is_err() {
+                    error!("{UNCHECKED}");
+                }
+                Err(signal)
+            }
         }
-        // The daemon may have started with the empty map of `lus init`.
-        Ok(has_checked? && before.targets().next().is_some())
     }
 
-    async fn protect_luns(
-        &self,
-        survivor: &Survivor,
-        stop: impl Future<Output = anyhow::Error>,
-    ) -> anyhow::Result<bool> {
-        let mut stop = pin!(stop);
-        let mut reporter = StartupReporter::new(&self.config, self.service.block.health_checks.clone());
+    async fn protect_luns(&self, survivor: &Survivor) -> bool {
+        let health_checks = &self.service.block.health_checks;
+        let mut reporter = StartupReporter::new(&self.config, health_checks.clone());
         loop {
+            // These checks are about the old map, and advise another restore.
+            for code in [Code::MapLost, Code::DaemonSecrets] {
+                health_checks.clear(code, &HealthSubject::Daemon);
+            }
             let protection = match self.open_new_map().await {
                 Ok(store) => survivor.protect(&store).await,
                 Err(error) => Protection::Retry(error),
@@ -56,22 +68,23 @@ impl Running {
             match protection {
                 Protection::Done => {
                     reporter.clear();
-                    return Ok(true);
+                    return true;
                 }
                 Protection::Abandoned(error) => {
-                    error!("{CANNOT_CHECK}: {error:#}");
-                    return Ok(false);
+                    error!(%error, "{UNCHECKED}");
+                    return false;
                 }
-                Protection::Retry(error) => reporter.report(&error.context(CANNOT_CHECK), None).await,
+                Protection::Retry(error) => reporter.report(&error.context(WAITING), None).await,
             }
-            tokio::select! {
-                error = stop.as_mut() => {
-                    error!("the restored LUNs are unchecked: log out each host whose LUNs have changed since the backup");
-                    return Err(error);
-                }
-                () = tokio::time::sleep(RETRY_PAUSE) => {}
-            }
+            sleep(RETRY_PAUSE).await;
         }
+    }
+
+    async fn fence_unlisted(&self, before: &LusMap) -> anyhow::Result<()> {
+        let Ok(store) = self.open_new_map().await else { return Ok(()) };
+        let fencer = Fencer::new(librbd::client(self.control.clone())?, self.config.blocklist_expire);
+        restored::fence_unlisted(store, &Arc::new(fencer), before).await;
+        Ok(())
     }
 
     /// Opens the pool by its name, because the daemon's own handle may refer to a deleted one.

@@ -86,7 +86,7 @@ fn is_transient(error: &anyhow::Error) -> bool {
     let of_map = |error: &StoreError| match error {
         StoreError::Ceph(_) => false,
         StoreError::Lost { .. } => true,
-        error => error.is_transient(),
+        error => error.is_transient() || error.is_superseded(),
     };
     ceph_error(error).is_some_and(|error| error.is_fenced() || error.is_unknown_outcome())
         || error.is::<Disabled>()
@@ -290,6 +290,8 @@ mod tests {
         let waits = |foreground, earlier, error: &anyhow::Error| {
             RetryPolicy::of(foreground, earlier).should_retry(error, PERSISTENT_RETRY_MAX)
         };
+        let restored = StoreError::Replaced { had: Epoch(7), found: Epoch(1_000_007) };
+        assert!(waits(true, None, &restored.into()), "the map was restored during the startup");
         for transient in [Errno::ETIMEDOUT, Errno::ESHUTDOWN] {
             assert!(waits(true, None, &ceph(transient)));
             assert!(!waits(false, None, &ceph(transient)), "a background start fails without retrying");

@@ -45,6 +45,7 @@ impl<F: FrontEnd> ControlPlane<F> {
             TaskKind::Announcer,
             TaskKind::PortalAgent,
             TaskKind::SelfIsolation,
+            TaskKind::AccessMonitor,
         ]);
         self.shared.service.set_isolated(true);
         self.front_end.abort().await;
@@ -127,7 +128,7 @@ impl<F: FrontEnd> ControlPlane<F> {
             bail!("unclean shutdown: connections did not close within {} s", timeout.as_secs());
         }
         let stopped = Stopped { store: shared.store.clone(), key: shared.me.clone() };
-        tasks.stop(&[TaskKind::Monitor, TaskKind::Watchdog]).await;
+        tasks.stop(&[TaskKind::Monitor, TaskKind::AccessMonitor, TaskKind::Watchdog]).await;
         let Some(shared) = Arc::into_inner(shared) else { bail!("an LU task is still running") };
         let clients = shared.clients.clone();
         // Drop all the shared state now: it holds references to the control client.

@@ -19,9 +19,11 @@ pub enum TaskKind {
     SelfIsolation,
     /// Reports status to Ceph. Stops when a clean shutdown stops accepting connections.
     Reporter,
-    /// A task that follows the blocklist, the OSD map, or the daemon's cephx key and caps, or runs schedules. It stops once
-    /// all LUs are released.
+    /// A task that follows the blocklist or the OSD map, or runs schedules. It stops once all LUs are released.
     Monitor,
+    /// A task that follows the daemon's access to the map and the secrets. It stops once all LUs are released, or the
+    /// instance ends.
+    AccessMonitor,
     /// The watchdog. Stops once all LUs are released, or the instance ends.
     Watchdog,
     /// A task that writes to the map: leader election, or the recording of host logins. It stops just before the daemon

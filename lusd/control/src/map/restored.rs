@@ -14,7 +14,7 @@ use lus_map::change::restore::{conflicts, protect_luns};
 use lus_map::{ClientAddr, DaemonId, DaemonInstance, Epoch, Iqn, Login, Logins, LusMap};
 use lus_map_store::{LoginStore, MapStore, StoreError};
 use tokio::time::{sleep, timeout};
-use tracing::{error, warn};
+use tracing::{error, info, warn};
 
 use crate::rados::fencer::Fencer;
 
@@ -23,7 +23,7 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 /// The timeout for the login record, whose placement group can be down while that of the map is not.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(4);
 /// The number of polls for a running daemon, which take 15 s in all. Such a daemon reads the map at least every 10 s.
-/// A deadline would also count the time in which RADOS answers neither of the two.
+/// Polls are counted instead of time, so that a RADOS outage does not use up the wait.
 const SURVIVOR_POLLS: u32 = 60;
 const SURVIVOR_POLL: Duration = Duration::from_millis(250);
 const NO_ANSWER: &str = "RADOS does not answer";
@@ -38,25 +38,25 @@ pub fn has_old_instance(map: &LusMap, id: &DaemonId) -> bool {
     map.daemon(id).is_some_and(|daemon| predates_restore(map, daemon))
 }
 
-/// Whether `map` was restored, no daemon has registered since, and a daemon other than `me` may have been running.
-fn expects_survivor(map: &LusMap, me: &DaemonId) -> bool {
-    map.leader().is_none()
+/// Whether `map` was restored, and no daemon has registered since. The map cannot tell whether any daemon is running,
+/// because one may have started after the backup.
+fn is_newly_restored(map: &LusMap) -> bool {
+    map.epoch().0 >= EPOCHS_SKIPPED
+        && map.leader().is_none()
         && map.daemons().all(|daemon| predates_restore(map, daemon))
-        && map.daemons().any(|daemon| daemon.id != *me && daemon.state.is_up())
 }
 
-/// Gives the other daemons time to [`Survivor::protect`] a restored map, which each does before it registers. Returns the latest
-/// map.
+/// Waits for a running daemon to [check](Survivor::protect) a restored map and register. Returns the latest map.
 ///
 /// # Errors
 /// If the map cannot be read.
-pub async fn await_survivor(
-    store: &MapStore,
-    mut map: Arc<LusMap>,
-    me: &DaemonId,
-) -> Result<Arc<LusMap>, StoreError> {
+pub async fn await_survivor(store: &MapStore, mut map: Arc<LusMap>) -> Result<Arc<LusMap>, StoreError> {
+    if is_newly_restored(&map) {
+        let seconds = (SURVIVOR_POLL * SURVIVOR_POLLS).as_secs();
+        info!("the map was restored: waiting up to {seconds} s for a running daemon to check its LUNs");
+    }
     for _ in 0..SURVIVOR_POLLS {
-        if !expects_survivor(&map, me) {
+        if !is_newly_restored(&map) {
             break;
         }
         sleep(SURVIVOR_POLL).await;
@@ -96,14 +96,14 @@ impl Survivor {
             let logins = self.logins(store).await;
             let map = store.load().await?;
             is_served = map.daemons().any(|daemon| daemon.id != self.me && !predates_restore(&map, daemon));
-            for lun in conflicts(&map, &self.before, &logins) {
-                warn!(target = %lun.target, lun = %lun.lun, "unmapping a restored LUN: a host may know another disk under its number");
-            }
             while store
                 .update(|map, origin| protect_luns(map, origin, &self.before, &logins))
                 .await?
                 .changed()
             {}
+            for lun in conflicts(&map, &self.before, &logins) {
+                warn!(target = %lun.target, lun = %lun.lun, "unmapped a restored LUN: a host may know another disk under its number");
+            }
             Ok::<(), StoreError>(())
         };
         let error = match timeout(TIMEOUT, attempt).await {
