@@ -22,7 +22,7 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
 use lus_map::{Code, HealthSubject, InstanceKey};
-use lus_map_store::{LoginStore, MapStore, RecordStore, SecretWatch};
+use lus_map_store::{LoginStore, MapStore, RecordStore, SecretWatch, StoreError};
 use lusd_ceph::Cluster;
 use lusd_common::health::HealthChecks;
 use lusd_control::control_plane::{
@@ -276,7 +276,10 @@ async fn start_with_retries(
         {
             return Err(error);
         }
-        reporter.report(&error, control).await;
+        // A restore during the startup is no fault, and the next attempt reads the new map.
+        if !error.downcast_ref().is_some_and(StoreError::is_superseded) {
+            reporter.report(&error, control).await;
+        }
         tokio::time::sleep(backoff.next().unwrap_or_default()).await;
     }
 }
@@ -713,7 +716,7 @@ impl Running {
         lived: Duration,
         stop: impl Future<Output = anyhow::Error>,
     ) -> anyhow::Result<RunOutcome> {
-        let is_restore = matches!(reason, EndReason::Replaced(_) | EndReason::PoolReplaced);
+        let is_restore = reason.is_restore();
         // List the hosts before their sessions are reset.
         let lost_logins = matches!(reason, EndReason::PoolReplaced).then(|| {
             logins::connected(&self.service.tasks.login_tracker, &self.config.id, self.store.origin().when)

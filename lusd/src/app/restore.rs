@@ -5,7 +5,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use lus_map::{Code, HealthSubject, Login, LusMap};
+use lus_map::{Code, Login, LusMap};
 use lus_map_store::MapStore;
 use lusd_control::map::restored::{self, Protection, Survivor};
 use lusd_control::rados::fencer::Fencer;
@@ -21,8 +21,8 @@ use super::retry::StartupReporter;
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 /// How long these steps may delay the daemon's exit after a termination signal.
 const STOP_GRACE: Duration = Duration::from_secs(3);
-const WAITING: &str = "it keeps trying to protect the LUNs that hosts have cached. Do not restart it, because it may have \
-                       the last copy of the old map. It cannot update the restored map";
+const WAITING: &str = "cannot unmap or reserve LUNs in the restored map (do not restart this daemon: it may have the last \
+                       copy of the old map)";
 const UNCHECKED: &str = "this daemon has not checked the restored LUNs. Unless another one has, log out each host whose \
                          LUNs have changed since the backup";
 
@@ -31,7 +31,7 @@ impl Running {
     /// has checked the LUNs.
     ///
     /// # Errors
-    /// The output of `stop`, if it resolves meanwhile.
+    /// The output of `stop`, if it resolves before the check has ended.
     pub(super) async fn prepare_restored_map(
         &self,
         lost_logins: Option<Vec<Login>>,
@@ -39,28 +39,31 @@ impl Running {
     ) -> anyhow::Result<bool> {
         let before = self.plane.map_watch().map();
         let survivor = Survivor { me: self.config.id.clone(), before: before.clone(), lost_logins };
-        let mut steps =
-            pin!(async { tokio::join!(self.protect_luns(&survivor), self.fence_unlisted(&before)) });
-        tokio::select! {
-            // The daemon may have started with the empty map of `lus init`.
-            (has_checked, fenced) = &mut steps => fenced.map(|()| has_checked && before.targets().next().is_some()),
+        let mut protect = pin!(self.protect_luns(&survivor));
+        let has_checked = tokio::select! {
+            has_checked = &mut protect => has_checked,
             signal = stop => {
-                if timeout(STOP_GRACE, steps).await.is_err() {
+                let fence = timeout(STOP_GRACE, self.fence_unlisted(&before));
+                if let (Err(_), _) = tokio::join!(timeout(STOP_GRACE, protect), fence) {
                     error!("{UNCHECKED}");
                 }
-                Err(signal)
+                return Err(signal);
             }
-        }
+        };
+        // Fence last, because another restore may have changed the list of clients during a long wait.
+        self.fence_unlisted(&before).await?;
+        // The daemon may have started with the empty map of `lus init`.
+        Ok(has_checked && before.targets().next().is_some())
     }
 
     async fn protect_luns(&self, survivor: &Survivor) -> bool {
         let health_checks = &self.service.block.health_checks;
+        // These checks are about the old map, and some advise another restore.
+        for code in [Code::MapLost, Code::MapRefused, Code::DaemonSecrets] {
+            health_checks.replace(code, None);
+        }
         let mut reporter = StartupReporter::new(&self.config, health_checks.clone());
         loop {
-            // These checks are about the old map, and advise another restore.
-            for code in [Code::MapLost, Code::DaemonSecrets] {
-                health_checks.clear(code, &HealthSubject::Daemon);
-            }
             let protection = match self.open_new_map().await {
                 Ok(store) => survivor.protect(&store).await,
                 Err(error) => Protection::Retry(error),
@@ -71,7 +74,7 @@ impl Running {
                     return true;
                 }
                 Protection::Abandoned(error) => {
-                    error!(%error, "{UNCHECKED}");
+                    error!(error = format!("{error:#}"), "{UNCHECKED}");
                     return false;
                 }
                 Protection::Retry(error) => reporter.report(&error.context(WAITING), None).await,

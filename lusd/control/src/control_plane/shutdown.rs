@@ -47,6 +47,10 @@ impl<F: FrontEnd> ControlPlane<F> {
             TaskKind::SelfIsolation,
             TaskKind::AccessMonitor,
         ]);
+        if reason.is_restore() {
+            // The daemon may wait long before it restarts, and these tasks would keep failing on the old map.
+            self.tasks.abort(&[TaskKind::MapWriter]);
+        }
         self.shared.service.set_isolated(true);
         self.front_end.abort().await;
         match reason {

@@ -27,7 +27,7 @@ pub enum TaskKind {
     /// The watchdog. Stops once all LUs are released, or the instance ends.
     Watchdog,
     /// A task that writes to the map: leader election, or the recording of host logins. It stops just before the daemon
-    /// records its clean shutdown.
+    /// records its clean shutdown, or when a restore ends the instance.
     MapWriter,
 }
 

@@ -284,6 +284,11 @@ pub enum EndReason {
 }
 
 impl EndReason {
+    /// Whether a restore has replaced the daemon's map.
+    pub fn is_restore(&self) -> bool {
+        matches!(self, Self::Replaced(_) | Self::PoolReplaced)
+    }
+
     /// Returns the `EndReason` for a daemon that has lost its watch on the LUS map.
     pub fn lost_map(key: &InstanceKey) -> Self {
         Self::Down { key: key.clone(), how: "lost its watch on the map" }

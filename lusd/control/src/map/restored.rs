@@ -93,18 +93,13 @@ impl Survivor {
     pub async fn protect(&self, store: &MapStore) -> Protection {
         let mut is_served = false;
         let attempt = async {
-            let logins = self.logins(store).await;
             let map = store.load().await?;
-            is_served = map.daemons().any(|daemon| daemon.id != self.me && !predates_restore(&map, daemon));
-            while store
-                .update(|map, origin| protect_luns(map, origin, &self.before, &logins))
-                .await?
-                .changed()
-            {}
-            for lun in conflicts(&map, &self.before, &logins) {
-                warn!(target = %lun.target, lun = %lun.lun, "unmapped a restored LUN: a host may know another disk under its number");
+            if map.epoch() <= self.before.epoch() {
+                // The restored map was lost too, and this is the empty one of `lus init`.
+                return Err(StoreError::Lost { records: 0 });
             }
-            Ok::<(), StoreError>(())
+            is_served = map.daemons().any(|daemon| daemon.id != self.me && !predates_restore(&map, daemon));
+            self.update_map(store, &self.logins(store).await).await
         };
         let error = match timeout(TIMEOUT, attempt).await {
             Ok(Ok(())) => return Protection::Done,
@@ -113,6 +108,23 @@ impl Survivor {
             Err(_) => anyhow!(NO_ANSWER),
         };
         if is_served { Protection::Abandoned(error) } else { Protection::Retry(error) }
+    }
+
+    async fn update_map(&self, store: &MapStore, logins: &Logins) -> Result<(), StoreError> {
+        loop {
+            // Each change unmaps the first conflicting LUN, if there is one.
+            let mut first = None;
+            let updated = store.update(|map, origin| {
+                first = conflicts(map, &self.before, logins).first().map(|it| (it.target.clone(), it.lun));
+                protect_luns(map, origin, &self.before, logins)
+            });
+            if !updated.await?.changed() {
+                return Ok(());
+            }
+            if let Some((target, lun)) = first {
+                warn!(%target, %lun, "unmapped a restored LUN: a host may know another disk under its number");
+            }
+        }
     }
 
     /// The hosts that may have cached LUNs of the old map. Without an intact login record, that is every host.

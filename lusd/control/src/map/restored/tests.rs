@@ -33,6 +33,9 @@ async fn fixture(lost_logins: Option<Vec<Login>>) -> (Survivor, Memory, MapStore
     let before = store_with(&Memory::default(), "known", 1).await.latest().await.unwrap();
     let memory = Memory::default();
     let store = store_with(&memory, "restored", 2).await;
+    // A restored map has a later epoch.
+    let other = format!("{TARGET}2").parse().unwrap();
+    store.update(|map, origin| target::create(map, origin, &other, true)).await.unwrap();
     (Survivor { me: "a".parse().unwrap(), before, lost_logins }, memory, store)
 }
 
@@ -85,4 +88,13 @@ async fn failed_attempt_is_repeated_until_the_daemon_is_fenced_or_another_one_ha
     assert!(matches!(fail(Errno::EPERM).await, Protection::Abandoned(_)));
     assert!(matches!(survivor.protect(&store).await, Protection::Done), "it still makes each attempt");
     assert!(!is_mapped(&store).await);
+}
+
+#[tokio::test]
+async fn empty_map_is_left_unchanged_until_the_next_restore() {
+    let (survivor, ..) = fixture(Some(Vec::new())).await;
+    let store = MapStore::with_objects(Arc::new(Memory::default()), "client.test", Uuid::nil().to_string());
+    let empty = store.create().await.unwrap();
+    assert!(matches!(survivor.protect(&store).await, Protection::Retry(_)));
+    assert_eq!(store.latest().await.unwrap().epoch(), empty.epoch());
 }
