@@ -1,6 +1,6 @@
 apiVersion: v2
 name: lus
 description: iSCSI and NVMe/TCP gateways for a Ceph cluster of Rook
-version: 0.10.0
-appVersion: 0.10.0
+version: 1.0.0-rc.1
+appVersion: 1.0.0-rc.1
 keywords: [ceph, rook, iscsi, nvme]
