@@ -88,6 +88,26 @@ mod tests {
     }
 
     #[test]
+    fn release_candidates_sort_between_the_previous_release_and_their_own() {
+        let versions =
+            ["", "0.10.0", "1.0.0-rc.1", "1.0.0-rc.2+git1-a", "1.0.0-rc.10", "1.0.0", "1.0.1-rc.1"];
+        for (i, one) in versions.iter().enumerate() {
+            for (j, other) in versions.iter().enumerate() {
+                assert_eq!(is_older(one, other), i < j, "{one} and {other}");
+            }
+        }
+    }
+
+    #[test]
+    fn upgrade_restarts_the_daemons_of_a_release_candidate() {
+        let map = led_by(&map_of(&[("a", "1.0.0-rc.1"), ("b", "1.0.0-rc.1")]), "a");
+        assert_eq!(next(&map, "1.0.0-rc.1"), Next::Nothing);
+        for own in ["1.0.0-rc.2", "1.0.0"] {
+            assert_eq!(next(&map, own), Next::Restart(id("b")), "{own}");
+        }
+    }
+
+    #[test]
     fn upgrade_restarts_one_daemon_at_a_time_and_the_leader_last() {
         let map = led_by(&map_of(&[("a", "0.1.0"), ("b", "0.1.0"), ("c", "0.1.0")]), "a");
         assert_eq!(next(&map, "0.1.0"), Next::Nothing);

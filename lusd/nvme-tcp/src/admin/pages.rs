@@ -11,6 +11,7 @@ use lusd_nvme::{NSID_MAX, Queue, Status};
 use super::namespaces::UNREADY_GROUP;
 use super::{AdminQueue, Reply};
 
+/// Hosts get its first 8 bytes, which are `1.0.0-rc` for each candidate of that release.
 const FIRMWARE: &str = env!("CARGO_PKG_VERSION");
 /// The serial number and model of a discovery controller.
 const DISCOVERY_IDENTITY: (&str, &str) = ("discovery", "LUS");
