@@ -205,12 +205,15 @@ jobs:
         env:
           GH_TOKEN: ${{ github.token }}
           GH_REPO: ${{ github.repository }}
-        run: gh release create "$GITHUB_REF_NAME" --verify-tag --title "LUS ${GITHUB_REF_NAME#v}" --notes-file notes.md files/*
+        run: |
+          case $GITHUB_REF_NAME in *-*) set -- --prerelease --latest=false ;; *) set -- ;; esac
+          gh release create "$GITHUB_REF_NAME" --verify-tag "$@" --title "LUS ${GITHUB_REF_NAME#v}" --notes-file notes.md files/*
 
   manual:
     needs: publish
     runs-on: ubuntu-24.04
     permissions:
+      contents: read
       pages: write
       id-token: write
     environment:
@@ -228,8 +231,15 @@ jobs:
         with:
           name: github-pages-${{ github.run_attempt }}
           path: site
+      - name: Keep the manual of a stable release if this is a pre-release
+        id: stable
+        env:
+          GH_TOKEN: ${{ github.token }}
+        run: |
+          stable=$(gh api --paginate "repos/$GITHUB_REPOSITORY/releases" --jq '.[] | select(.draft or .prerelease | not) | .tag_name')
+          case $GITHUB_REF_NAME in *-*) echo "keep=${stable:+yes}" >>"$GITHUB_OUTPUT" ;; esac
       - id: deploy
-        if: github.event_name == 'push'
+        if: github.event_name == 'push' && steps.stable.outputs.keep != 'yes'
         uses: actions/deploy-pages@cd2ce8fcbc39b97be8ca5fce6e763baed58fa128 # v5.0.0
         with:
           artifact_name: github-pages-${{ github.run_attempt }}

@@ -71,10 +71,17 @@ def cargo_version(root: pathlib.Path) -> str:
 
 
 def version(root: pathlib.Path) -> str:
-    """Cargo's version, the commit's time, by which a later commit sorts higher, and the commit's hash."""
+    """Cargo's version, the commit's time, by which a later commit sorts higher, and the commit's hash.
+
+    A pre-release gets a tilde, as in 1.0.0~rc.1, which dpkg and rpm sort before 1.0.0."""
     commit = output_of("git", "-C", root, "log", "-1", "--date=format-local:%Y%m%d%H%M%S", "--format=%cd")
     name = output_of("git", "-C", root, "describe", "--always", "--exclude=*", "--dirty=.dirty")
-    return f"{cargo_version(root)}+git{commit}.{name}"
+    return f"{cargo_version(root).replace('-', '~')}+git{commit}.{name}"
+
+
+def file_name(package: pathlib.Path) -> str:
+    """Spells a pre-release as Cargo does. GitHub would rename a download with a tilde, which SHA256SUMS then does not list."""
+    return package.name.replace("~", "-")
 
 
 def check_abi(binaries: list[pathlib.Path], portable: bool) -> None:
@@ -106,7 +113,7 @@ def pack(programs: package_tree.Programs, number: str, formats: list[str], outpu
             for earlier in output.iterdir():
                 if EARLIER.fullmatch(earlier.name):
                     earlier.unlink()
-            return [pathlib.Path(shutil.move(path, output.absolute() / path.name)) for path in made]
+            return [pathlib.Path(shutil.move(path, output.absolute() / file_name(path))) for path in made]
     finally:
         os.umask(umask)
 

@@ -7,6 +7,7 @@ import ipaddress
 import os
 import pathlib
 import signal
+import shutil
 import subprocess
 import tempfile
 import time
@@ -53,16 +54,24 @@ class PackageVersion(unittest.TestCase):
                 subprocess.run(["git", "-C", root, *identity, *words], env={**os.environ, **dates}, check=True)
 
             git("init", "--quiet")
-            for number, at in (("0.9.0", 1_000_000_000), ("0.9.0", 1_000_000_001), ("0.10.0", 1_000_000_002)):
+            numbers = ("0.9.0", "0.9.0", "0.10.0", "1.0.0-rc.1", "1.0.0-rc.1", "1.0.0-rc.2", "1.0.0-rc.10", "1.0.0")
+            for at, number in enumerate(numbers, 1_000_000_000):
                 (root / "Cargo.toml").write_text(f'[workspace.package]\nversion = "{number}"\n')
                 git("add", ".")
                 git("commit", "--quiet", "--allow-empty", "--message=x", at=at)
                 versions.append(package.version(root))
-            (root / "Cargo.toml").write_text('[workspace.package]\nversion = "0.10.0" # changed\n')
+            (root / "Cargo.toml").write_text('[workspace.package]\nversion = "1.0.0" # changed\n')
             versions.append(package.version(root))
         self.assertTrue(versions[0].startswith("0.9.0+git20010909014640."), versions[0])
+        versions.insert(numbers.index("1.0.0"), "1.0.0")
         for older, newer in zip(versions, versions[1:]):
             self.assertEqual(subprocess.run(["dpkg", "--compare-versions", older, "lt", newer]).returncode, 0, versions)
+            if shutil.which("rpm"):
+                order = subprocess.check_output(["rpm", "--eval", f"%{{lua: print(rpm.vercmp('{older}', '{newer}'))}}"], text=True)
+                self.assertEqual(order.strip(), "-1", versions)
+
+    def test_a_file_name_has_no_tilde(self):
+        self.assertEqual(package.file_name(pathlib.Path("/a~b/lus_1.0.0~rc.1+git1_all.deb")), "lus_1.0.0-rc.1+git1_all.deb")
 
 
 class Steps(unittest.TestCase):

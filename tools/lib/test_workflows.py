@@ -4,6 +4,7 @@ import os
 import pathlib
 import re
 import subprocess
+import tempfile
 import textwrap
 import unittest
 
@@ -45,6 +46,17 @@ class Workflows(unittest.TestCase):
             environment = {"PATH": os.defpath, "VERSION": "1.2.3", "GITHUB_EVENT_NAME": event, "RELEASES": releases, "TAGGED": tagged}
             done = subprocess.run(["bash", "-ec", mocks + script], env=environment, stdin=subprocess.DEVNULL, capture_output=True, check=False)
             self.assertEqual(done.returncode == 0, goes_on, environment)
+
+    def test_a_pre_release_replaces_neither_the_latest_release_nor_its_manual(self):
+        def run(step, tag, mock):
+            script = textwrap.dedent(re.search(r"run: \|\n((?: {10}.*\n)+)", RELEASE.split(f"- name: {step}")[1])[1])
+            with tempfile.NamedTemporaryFile("r") as output:
+                environment = {"PATH": os.defpath, "GITHUB_REF_NAME": tag, "GITHUB_OUTPUT": output.name}
+                return subprocess.check_output(["bash", "-ec", f"gh() {{ {mock}; }}\n{script}"], env=environment, text=True) + output.read()
+
+        for tag, stable, is_pre_release in (("v1.0.0-rc.1", "", True), ("v1.1.0-rc.1", "v1.0.0", True), ("v1.1.0", "v1.0.0", False)):
+            self.assertEqual("--prerelease --latest=false" in run("Publish the packages", tag, 'echo "$@"'), is_pre_release, tag)
+            self.assertEqual("keep=yes" in run("Keep the manual", tag, f"echo {stable}"), is_pre_release and bool(stable), tag)
 
     def test_the_release_has_the_default_base_of_the_containerfile(self):
         (release,) = re.findall(r"(?m)^ARG DEBIAN=(.*)", (ROOT / "tools/container/Containerfile").read_text())

@@ -22,9 +22,12 @@
       changed_when: false
       check_mode: false
 
+    # The version 1.0.0~rc.1 is 1.0.0-rc.1 in a file's name.
     - name: Compare the versions
       ansible.builtin.set_fact:
-        __lus_missing: "{{ ['installed '] | product(__lus_files | map('basename')) | map('join') | difference(__lus_installed.stdout_lines) }}"
+        __lus_missing: "{{ ['installed '] | product(__lus_files | map('basename')) | map('join') | difference(__lus_present) }}"
+      vars:
+        __lus_present: "{{ __lus_installed.stdout_lines | map('replace', '~', '-') | list }}"
 
     - name: Report the installation
       ansible.builtin.debug:
