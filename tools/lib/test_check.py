@@ -35,6 +35,11 @@ def chosen(*words):
     return {step.name: step for step in check.arrange(plan, selected, 2)}
 
 
+def release_order(version):
+    numbers, _, candidate = version.partition("-rc.")
+    return [*map(int, numbers.split("."))], not candidate, int(candidate or 0)
+
+
 class Tiers(unittest.TestCase):
     def test_every_check_and_suite_is_in_a_tier(self):
         names = {*chosen("--weekly"), *chosen("--soak")}
@@ -48,7 +53,7 @@ class Tiers(unittest.TestCase):
 
     def test_full_upgrades_from_the_newest_stored_release(self):
         versions = {dump.parent.name: json.loads(dump.read_text())["daemons"][0]["version"] for dump in tiers.QA.glob("released/*/dump.json")}
-        self.assertEqual(max(versions, key=lambda commit: [*map(int, versions[commit].split("."))]), tiers.LAST_RELEASE_COMMIT)
+        self.assertEqual(max(versions, key=lambda commit: release_order(versions[commit])), tiers.LAST_RELEASE_COMMIT)
         self.assertIn(tiers.LAST_RELEASE_COMMIT, (tiers.SUITES / "upgrade" / "from" / f"{tiers.LAST_RELEASE}.yaml").read_text())
         self.assertIn(tiers.BUILD_LAST_RELEASE, chosen("--full", "--only", "suite upgrade"))
 

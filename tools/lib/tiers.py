@@ -37,7 +37,7 @@ _packages_of = runpy.run_path(str(QA / "lib" / "prerequisites.py"))["of"]
 BUILD, BUILD_RELEASE, BUILD_LAST_RELEASE = "build", "build release", "build last release"
 BUILD_TOOLS, BUILD_MICRO, BUILD_SIMULATION = "build test tools", "build microbench", "build simulation"
 # The version from which --full upgrades.
-LAST_RELEASE, LAST_RELEASE_COMMIT = "0.9", "dbe0248"
+LAST_RELEASE, LAST_RELEASE_COMMIT = "0.10", "d559910"
 
 # Any other skip fails the run, unless --allow-skip names it. This step needs a database on the internet.
 ALLOWED_SKIPS = ("deny advisories",)

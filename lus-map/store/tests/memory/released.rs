@@ -32,7 +32,7 @@ impl Release {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../qa/released");
         let paths = std::fs::read_dir(root).unwrap().map(|entry| entry.unwrap().path());
         let all: Vec<_> = paths.filter(|path| path.is_dir()).map(Self::read).collect();
-        assert!(all.len() >= 8, "a release is missing");
+        assert!(all.len() >= 9, "a release is missing");
         all
     }
 
