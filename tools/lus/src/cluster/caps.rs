@@ -1,16 +1,17 @@
 //! Checks that the daemons' cephx caps cover an image's pools, so that `lus` never creates an LU that the daemons
 //! cannot serve.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 
 use lus_map::caps::{self, Caps, PoolAccess, PoolNamespace};
-use lus_map::{DaemonId, LusMap};
+use lus_map::{Backend, DaemonId, LuId, LusMap};
 use lusd_ceph::{Errno, Image, Pool, ReadOp};
 use serde::Deserialize;
 use serde_json::json;
 
 use crate::cli::error::{Failure, Result};
 use crate::cluster::session::Session;
+use crate::config::map::images::resolve_images;
 
 /// Maximum number of daemons whose caps are checked. In practice all daemons have the same caps.
 const ENTITIES_MAX: usize = 64;
@@ -132,19 +133,25 @@ impl PoolNames {
 }
 
 /// Lists the pools and namespaces that an image uses: its own, its data pool, then those of its parents. Stops at the
-/// first header that cannot be read.
+/// first header or pool that does not exist.
+///
+/// # Errors
+/// A header cannot be read for another reason.
 pub(crate) async fn places(
     session: &Session,
     names: &PoolNames,
     pool: &Pool,
     image_id: &str,
-) -> Vec<(PoolNamespace, PoolAccess)> {
+) -> Result<Vec<(PoolNamespace, PoolAccess)>> {
     let mut places = vec![(PoolNamespace::new(pool.name(), pool.namespace()), PoolAccess::Images)];
     let (mut pool, mut image_id) = (pool.clone(), image_id.to_owned());
     for depth in 0..=PARENTS_MAX {
         let header = Image::header_object_of(&image_id);
         let keys = ReadOp::new().omap_vals_by_keys([DATA_POOL_KEY, PARENT_KEY]);
-        let Ok(reply) = pool.read(&header, keys).await else { break };
+        let reply = match pool.read(&header, keys).await {
+            Err(error) if error.is_not_found() => break,
+            reply => reply?,
+        };
         let data = reply.omap.get(DATA_POOL_KEY).and_then(|raw| raw.as_ref().try_into().ok());
         if let Some(name) = data.and_then(|raw| names.0.get(&i64::from_le_bytes(raw))) {
             let used = if depth == 0 { PoolAccess::Images } else { PoolAccess::Parents };
@@ -153,11 +160,78 @@ pub(crate) async fn places(
         let Some(parent) = reply.omap.get(PARENT_KEY).and_then(|raw| Parent::decode(raw)) else { break };
         let Some(name) = names.0.get(&parent.pool) else { break };
         let namespace = Some(parent.namespace.as_str()).filter(|namespace| !namespace.is_empty());
-        let Ok(next) = session.cluster.pool(name, namespace).await else { break };
+        let next = match session.cluster.pool(name, namespace).await {
+            Err(error) if error.is_not_found() => break,
+            next => next?,
+        };
         places.push((PoolNamespace::new(name, parent.namespace), PoolAccess::Parents));
         (pool, image_id) = (next, parent.image_id);
     }
-    places
+    Ok(places)
+}
+
+/// Lists the pools and namespaces that the LUs of `map` use. A map from another cluster has that cluster's image IDs until
+/// it is enabled, so its images are looked up as `lus map enable` will do it.
+///
+/// # Errors
+/// An image that exists cannot be read.
+pub(crate) async fn places_of_map(
+    session: &Session,
+    map: &LusMap,
+) -> Result<Vec<(PoolNamespace, PoolAccess)>> {
+    let local_ids: HashMap<LuId, String> = match map.meta().is_enabled() {
+        true => HashMap::new(),
+        false => {
+            resolve_images(session, map).await?.found.into_iter().map(|it| (it.lu, it.image_id)).collect()
+        }
+    };
+    let (names, mut pools, mut all) = (PoolNames::read(session).await?, HashMap::new(), BTreeSet::new());
+    for lu in map.lus() {
+        let Backend::Rbd { image, image_id } = &lu.backend else { continue };
+        let key = (image.pool(), image.namespace());
+        if !pools.contains_key(&key) {
+            let namespace = Some(image.namespace()).filter(|namespace| !namespace.is_empty());
+            let pool = match session.cluster.pool(image.pool(), namespace).await {
+                Err(error) if error.is_not_found() => None,
+                pool => Some(pool?),
+            };
+            pools.insert(key, pool);
+        }
+        if let Some(pool) = &pools[&key] {
+            all.extend(places(session, &names, pool, local_ids.get(&lu.id).unwrap_or(image_id)).await?);
+        }
+    }
+    Ok(all.into_iter().collect())
+}
+
+/// Describes each daemon's user that lacks caps for an LU of `map`, with the remedy. The daemons need not have run yet.
+/// Returns nothing if the caller may not list users.
+///
+/// # Errors
+/// Any other monitor error, or an image cannot be read.
+pub(crate) async fn lacking_users(session: &Session, map: &LusMap) -> Result<Vec<String>> {
+    #[derive(Deserialize)]
+    struct Users {
+        auth_dump: Vec<User>,
+    }
+    let command = json!({"prefix": "auth ls", "format": "json"}).to_string();
+    let reply = match session.cluster.mon_command(command).await {
+        Err(error) if error.is_permission_denied() => return Ok(Vec::new()),
+        reply => reply?.0,
+    };
+    let users: Users = serde_json::from_slice(&reply)
+        .map_err(|error| Failure::new(Errno::EIO, format!("auth ls: {error}")))?;
+    let (places, lus_pool) = (places_of_map(session, map).await?, PoolNamespace::new(session.lus_pool(), ""));
+    let lacking = users.auth_dump.iter().filter_map(|user| {
+        let (id, osd) = (user.entity.strip_prefix("client.lus.")?, user.caps.get("osd")?);
+        let (place, _) = places.iter().find(|(place, used)| !caps::osd_allows(osd, place, *used))?;
+        // Any other user belongs to another LUS map, or to no daemon.
+        caps::osd_allows(osd, &lus_pool, PoolAccess::Images).then(|| {
+            let remedy = caps::auth_command(id, session.lus_pool(), &[]);
+            format!("the capabilities of {} do not reach pool '{place}'; run: {remedy}", user.entity)
+        })
+    });
+    Ok(lacking.collect())
 }
 
 /// The parent link in an image header (`cls_rbd_parent`).

@@ -6,7 +6,7 @@ mod copies;
 mod enable;
 mod file;
 mod groups;
-mod images;
+pub(crate) mod images;
 mod leftover_locks;
 pub(crate) mod lost;
 mod mirror_ids;

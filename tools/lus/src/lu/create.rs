@@ -168,7 +168,7 @@ pub(crate) async fn validate_image(
             command!("rbd resize --size SIZE {}", spec)
         )));
     }
-    let places = caps::places(session, names, pool, &image_id).await;
+    let places = caps::places(session, names, pool, &image_id).await?;
     let backend = Backend::Rbd { image: spec.clone(), image_id };
     Ok(ValidatedImage { backend, pool_id: u64::try_from(pool.id()).ok(), places })
 }

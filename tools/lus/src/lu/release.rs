@@ -176,7 +176,8 @@ pub(super) async fn reacquire(
             }
             let pool = image::pool(&session.cluster, from).await?;
             let names = caps::PoolNames::read(session).await?;
-            caps::require(session, map, &caps::places(session, &names, &pool, &found.image_id).await).await?;
+            caps::require(session, map, &caps::places(session, &names, &pool, &found.image_id).await?)
+                .await?;
             found
         }
         Some(from) => return Err(Failure::invalid(format!("{from} is not an image"))),

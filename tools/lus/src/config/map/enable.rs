@@ -10,8 +10,8 @@ use super::{arrival, copies, host_steps};
 use crate::cli::error::{Failure, Result};
 use crate::cli::options::Really;
 use crate::cli::output::{Reply, first_few};
-use crate::cluster::image;
 use crate::cluster::session::Session;
+use crate::cluster::{caps, image};
 use crate::lu::takeover;
 
 const ENABLE_EXAMPLES: &str = "\
@@ -81,11 +81,13 @@ impl EnableArgs {
             notes.extend(warning(disk).filter(|_| !forced.contains(&&disk.name)));
         }
         let locked = foreign_locks(session, &map, &images).await?;
+        let lacking = caps::lacking_users(session, &map).await?;
         let mut enabled = session.change(change::enable::enable).await?.into_reply();
-        if !locked.is_empty() || !images.obstacles().is_empty() {
+        if !locked.is_empty() || !lacking.is_empty() || !images.obstacles().is_empty() {
             enabled = Reply::done("the map is enabled, but some of its logical units cannot be served yet");
         }
-        notes.extend(locked.into_iter().chain(images.renamed.clone()).chain(doubt).chain(host_steps(&map)));
+        notes.extend(locked.into_iter().chain(lacking).chain(images.renamed.clone()).chain(doubt));
+        notes.extend(host_steps(&map));
         if !images.unmirrored.is_empty() {
             notes.push(format!(
                 "these images are no longer mirrored, so LUS cannot tell whether they have half of a transfer: {}",

@@ -13,8 +13,8 @@ use crate::lu::found_in;
 /// The result of looking up the RBD images of a restored map's LUs in this cluster: by name, or by mirror ID if no
 /// image has the name.
 #[derive(Default)]
-pub(super) struct Images {
-    pub(super) found: Vec<FoundImage>,
+pub(crate) struct Images {
+    pub(crate) found: Vec<FoundImage>,
     pub(super) missing: Vec<String>,
     /// Names that another image has taken since the backup. Their LUs are not in `found`.
     pub(super) replaced: Vec<String>,
@@ -61,7 +61,7 @@ impl Images {
 }
 
 /// Looks up the images of all LUs, and fails if one cannot be read.
-pub(super) async fn resolve_images(session: &Session, map: &LusMap) -> Result<Images> {
+pub(crate) async fn resolve_images(session: &Session, map: &LusMap) -> Result<Images> {
     let mut images = resolve_selected(session, map, |_| true).await?;
     images.unreadable.pop().map_or(Ok(images), Err)
 }

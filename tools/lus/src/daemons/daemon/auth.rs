@@ -1,14 +1,13 @@
 //! `lus daemon auth`: creates or updates a daemon's cephx user and writes its keyring.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::io::{ErrorKind, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, chown};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use lus_map::DaemonId;
 use lus_map::caps::{self, Caps, PoolAccess, PoolNamespace};
-use lus_map::{Backend, DaemonId};
 use lusd_ceph::Errno;
 use serde::Deserialize;
 use serde_json::json;
@@ -16,7 +15,7 @@ use serde_json::json;
 use crate::cli::error::{Failure, Result};
 use crate::cli::output::Reply;
 use crate::cli::{container, replace};
-use crate::cluster::caps::{PoolNames, User, places, user};
+use crate::cluster::caps::{User, places_of_map, user};
 use crate::cluster::session::Session;
 
 pub(super) const EXAMPLES: &str = "\
@@ -137,23 +136,11 @@ async fn required_access(
         })?;
         needs.push((place.clone(), PoolAccess::Images));
     }
-    let names = PoolNames::read(session).await?;
-    let map = session.map_if_any().await?;
-    let mut pools = BTreeMap::new();
-    for lu in map.iter().flat_map(|map| map.lus()) {
-        let Backend::Rbd { image, image_id } = &lu.backend else { continue };
-        let key = (image.pool().to_owned(), image.namespace().to_owned());
-        if !pools.contains_key(&key) {
-            let namespace = Some(image.namespace()).filter(|namespace| !namespace.is_empty());
-            pools.insert(key.clone(), session.cluster.pool(image.pool(), namespace).await.ok());
-        }
-        if let Some(pool) = &pools[&key] {
-            needs.extend(places(session, &names, pool, image_id).await);
-            // Deduplicate after each LU to keep the list of pools short, because many LUs share a pool.
-            needs.sort();
-            needs.dedup();
-        }
+    if let Some(map) = session.map_if_any().await? {
+        needs.extend(places_of_map(session, &map).await?);
     }
+    needs.sort();
+    needs.dedup();
     // A user that is confined to namespaces stays confined.
     if needs.is_empty() && !osd.contains(" namespace=") {
         let every: Vec<_> = rbd_pools(session)
