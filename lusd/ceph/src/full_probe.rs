@@ -60,6 +60,20 @@ impl Pool {
         let object = name_cstring("object name", object)?;
         EmptyWrite::send(self, &object, sys::LIBRADOS_OPERATION_FULL_TRY)?.reply().await
     }
+
+    /// Asks an OSD whether this client's caps let it read `object`, and with `writes` also change it. The object must not
+    /// exist. Dropping the future cancels the request.
+    ///
+    /// # Errors
+    /// EPERM if the caps are missing; any other RADOS error.
+    pub async fn check_access(&self, object: &str, writes: bool) -> Result<()> {
+        let object = name_cstring("object name", object)?;
+        match EmptyWrite::with_steps(self, &object, sys::LIBRADOS_OPERATION_FULL_TRY, writes)?.result().await
+        {
+            Err(error) if error.is_not_found() => Ok(()),
+            result => result,
+        }
+    }
 }
 
 /// The argument of [`on_reply`]. librados uses the pool's handle until the callback runs.
@@ -78,6 +92,11 @@ unsafe impl Send for EmptyWrite {}
 
 impl EmptyWrite {
     fn send(pool: &Pool, object: &CStr, flags: c_int) -> Result<Self> {
+        Self::with_steps(pool, object, flags, false)
+    }
+
+    /// With `removes`, the request has a step that needs the cap to write.
+    fn with_steps(pool: &Pool, object: &CStr, flags: c_int, removes: bool) -> Result<Self> {
         let (sender, reply) = oneshot::channel();
         let waiter = Box::into_raw(Box::<Waiter>::new((sender, pool.clone())));
         // The OSD sees that no step writes, and would treat the request as a read without this flag.
@@ -89,6 +108,9 @@ impl EmptyWrite {
             if rc == 0 {
                 let op = sys::rados_create_write_op();
                 sys::rados_write_op_assert_exists(op);
+                if removes {
+                    sys::rados_write_op_remove(op);
+                }
                 rc = sys::rados_aio_write_op_operate(
                     op,
                     pool.inner.raw(),
@@ -111,10 +133,14 @@ impl EmptyWrite {
         Ok(Self { pool: pool.clone(), completion, reply, is_in_flight: true })
     }
 
-    async fn reply(mut self) -> Result<()> {
+    async fn result(mut self) -> Result<()> {
         let rc = (&mut self.reply).await.map_err(|_| Error::Shutdown { op: OP })?;
         self.is_in_flight = false;
-        match check(OP, self.pool.name(), rc) {
+        check(OP, self.pool.name(), rc).map(drop)
+    }
+
+    async fn reply(self) -> Result<()> {
+        match self.result().await {
             // librados also pauses the probes of a user whose caps cover only some object names.
             Err(error) if !error.is_not_found() && !error.is_permission_denied() => Err(error),
             _ => Ok(()),

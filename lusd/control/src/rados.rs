@@ -12,6 +12,7 @@ pub mod images;
 mod journal;
 pub mod librbd;
 pub(crate) mod lock;
+mod pool_access;
 pub mod pool_usage;
 pub mod probe;
 pub mod single_flight;

@@ -25,6 +25,7 @@ use parking_lot::Mutex;
 use super::clients::{ClientError, DataClient};
 use super::images::{ImageUnavailable, check_image, pool_of};
 use super::lock;
+use super::pool_access::PoolAccess;
 use super::probe::{ROLLBACK, option_reason, quarantine_reason};
 use super::single_flight::SingleFlight;
 use super::{BlocklistExpiry, Header, Inspection, OpenImage, Opened, PingReply, Rados, RadosClient, Updates};
@@ -80,6 +81,7 @@ struct CephClient {
     addr: ClientAddr,
     osdmap: SingleFlight<()>,
     pool_options: Arc<PoolOptions>,
+    access: Arc<PoolAccess>,
     spaces: PoolSpaces,
     native: Option<NativeClient>,
 }
@@ -103,6 +105,7 @@ fn wrap(
         addr,
         osdmap: SingleFlight::default(),
         pool_options: Arc::default(),
+        access: Arc::default(),
         spaces,
         native,
     }))
@@ -227,6 +230,7 @@ impl RadosClient for CephClient {
             if let Some(reason) = quarantine_reason(spec, &chain, lu.block_size) {
                 return Ok(Err(ImageUnavailable::Quarantined(reason)));
             }
+            self.access.check(&self.cluster, &chain).await?;
             let (version, pool_options) = (chain.header.version, self.pool_options.read(&pool));
             let image = match Image::open_with_pool_options(&pool, image_id, version, pool_options).await {
                 Ok(image) => image,
@@ -260,6 +264,7 @@ impl RadosClient for CephClient {
                     journal_entry_bytes: Mutex::default(),
                     chain: Arc::new(chain),
                     space: space?,
+                    access: self.access.clone(),
                     block_size: lu.block_size.bytes().into(),
                     native: self.native.clone(),
                 }),
@@ -288,6 +293,7 @@ struct CephImage {
     /// As of the last refresh, which follows the lock. librbd opens the journal with the lock, and nobody else can then enable it.
     journal_entry_bytes: Mutex<Option<u64>>,
     space: Arc<ImageSpace>,
+    access: Arc<PoolAccess>,
     block_size: u64,
     native: Option<NativeClient>,
 }
@@ -301,6 +307,7 @@ impl OpenImage for CephImage {
             image_id: self.image.id().to_owned(),
             chain: self.chain.clone(),
             space: self.space.clone(),
+            access: self.access.clone(),
         })
     }
 
@@ -509,6 +516,7 @@ struct CephHeader {
     image_id: String,
     chain: Arc<Chain>,
     space: Arc<ImageSpace>,
+    access: Arc<PoolAccess>,
 }
 
 impl Header for CephHeader {
@@ -582,13 +590,18 @@ impl Header for CephHeader {
             return None;
         }
         let (pool, image_id, opened) = (self.pool.clone(), self.image_id.clone(), self.chain.clone());
+        let access = self.access.clone();
         Some(Box::pin(async move {
             let now = pool.image_chain(&image_id, &[]).await?;
+            // An OSD applies reduced caps when the client reconnects. The next open then reports them.
+            let is_denied =
+                access.check(pool.cluster(), &now).await.is_err_and(|it| it.is_permission_denied());
             space.note_header(&now.header);
             let has_parent = !now.ancestors.is_empty();
             Ok(Inspection {
                 // A flatten of this image itself needs no reopen, because librbd notices that on its own.
                 is_stale: needs_reopen
+                    || is_denied
                     || now.missing.is_some()
                     || now.hazard.is_some()
                     || !now.header.features.contains(Features::EXCLUSIVE_LOCK)
