@@ -92,6 +92,52 @@ impl RecordStore {
         Err(StoreError::Unstable { object: record_object(lu), attempts: ATTEMPTS })
     }
 
+    /// Reads the record of an LU for its holder, which has last seen `known`. If the pool has lost the record, and nobody has
+    /// claimed the LU since, stores `known` again. The LU thus keeps its reservations, and its next owner fences this holder.
+    ///
+    /// # Errors
+    /// As [`write`](Self::write). ENOENT if the pool is gone.
+    pub async fn read_or_reinstate(&self, known: &LuRecord) -> Result<LuRecord, StoreError> {
+        let object = record_object(&known.lu);
+        for _ in 0..ATTEMPTS {
+            let write = match self.read(&known.lu).await? {
+                None => Write { create: true, ..write_of(known) },
+                Some(found) if is_blank(&found) => {
+                    Write { compare: guard_xattrs(&found).to_vec(), ..write_of(known) }
+                }
+                Some(found) => return Ok(found),
+            };
+            match self.objects.write(&object, write).await {
+                Ok(()) => {
+                    tracing::warn!(object, "the LU record was lost, and is stored again");
+                    return Ok(known.clone());
+                }
+                Err(error)
+                    if error.is_exists() || error.is_compare_mismatch() || error.is_unknown_outcome() => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+        Err(StoreError::Unstable { object, attempts: ATTEMPTS })
+    }
+
+    /// Like [`write`](Self::write), for the LU's holder: a lost record is [reinstated](Self::read_or_reinstate) first.
+    ///
+    /// # Errors
+    /// As [`read_or_reinstate`](Self::read_or_reinstate).
+    pub async fn write_as_holder(
+        &self,
+        current: &LuRecord,
+        next: &LuRecord,
+    ) -> Result<RecordWrite, StoreError> {
+        match self.write(current, next).await? {
+            RecordWrite::Lost(found) if found.as_ref().is_none_or(is_blank) => {
+                self.read_or_reinstate(current).await?;
+                self.write(current, next).await
+            }
+            written => Ok(written),
+        }
+    }
+
     /// Replaces `current` with its successor `next`, unless the stored record has changed in the meantime.
     ///
     /// # Errors
@@ -171,6 +217,11 @@ impl RecordStore {
         }
         Err(StoreError::Unstable { object: record_object(lu), attempts: ATTEMPTS }.into())
     }
+}
+
+/// Whether `record` has only been created, and never changed.
+fn is_blank(record: &LuRecord) -> bool {
+    *record == LuRecord::new(record.lu)
 }
 
 /// The LUs' ownership records are padded to a multiple of this many bytes, BlueStore's minimum allocation size. A full

@@ -296,7 +296,7 @@ impl Task {
     ) -> Result<bool, TransitionError> {
         for _ in 0..ATTEMPTS {
             let next = step(&held.record)?;
-            match self.shared.records.write(&held.record, &next).await? {
+            match self.shared.records.write_as_holder(&held.record, &next).await? {
                 RecordWrite::Written => {
                     held.record = next;
                     return Ok(true);

@@ -137,7 +137,7 @@ impl RecordReservationStore {
                     return StoreOutcome::NotDone;
                 }
             };
-            match self.records.write(&self.record, &next).await {
+            match self.records.write_as_holder(&self.record, &next).await {
                 Ok(RecordWrite::Written) => {
                     self.record = next;
                     return StoreOutcome::Done;
@@ -202,8 +202,8 @@ fn is_unknown(error: &StoreError) -> bool {
 impl ReservationStore for RecordReservationStore {
     fn confirm(&mut self) -> Boxed<'_, StoreOutcome> {
         Box::pin(async move {
-            match self.records.read(&self.record.lu).await {
-                Ok(Some(found)) if found.state.holder() == Some(&self.holder) => {
+            match self.records.read_or_reinstate(&self.record).await {
+                Ok(found) if found.state.holder() == Some(&self.holder) => {
                     self.record = found;
                     self.take_external_change().map_or(StoreOutcome::Done, StoreOutcome::Other)
                 }

@@ -6,7 +6,8 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use lus_map::{Backend as MapBackend, DaemonInstance, Lu, LuId, LuRecord, LuState};
+use lus_map::{Backend as MapBackend, DaemonInstance, Lu, LuId, LuRecord, LuState, RecordError};
+use lus_map_store::TransitionError;
 use lusd_block::backend::null::Null;
 use lusd_block::backend::ram::RamStore;
 use lusd_block::gate::LuEpoch;
@@ -23,6 +24,7 @@ use super::inspect::Inspector;
 use super::reservations::{
     RecordReservationStore, from_stored, handover_from_stored, handover_to_stored, to_stored,
 };
+use super::reserved_records::has_reservations;
 use super::snapshots::{SnapshotHung, SnapshotWorker};
 use super::{State, Task, close, has_same_image};
 use crate::rados::clients::ClientWatch;
@@ -31,6 +33,8 @@ use crate::rados::{Updates, lock};
 /// Interval at which the owner verifies its exclusive lock with the OSD. Any event that suggests a lost lock triggers
 /// an immediate check.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// The owner of an LU without registrations reads its record once in this many checks, to replace it if the pool has lost it.
+const CHECKS_PER_RECORD_READ: u32 = 6;
 /// After an LU changes owner, how long the host that holds its RESERVE reservation has to send a command to the new
 /// owner. The reservation is then released. Hosts check their paths more often than this.
 const RESERVE_HOLDER_TIMEOUT: Duration = Duration::from_secs(30);
@@ -48,6 +52,7 @@ impl Task {
     ) {
         let epoch = LuEpoch(held.record.lu_epoch.0);
         self.served = held.record.lu_epoch;
+        self.shared.reserved_records.update(&held.record);
         unit.scsi.set_operation(match &held.image {
             Some(image) => image.interrupted_erase().await,
             None => Operation::None,
@@ -164,7 +169,7 @@ impl Task {
             // The image may have been resized before the subscription to its header changes began.
             self.resize(unit, image.geometry().size);
         }
-        let mut check: Option<LockCheck> = None;
+        let (mut check, mut checks) = (None::<LockCheck>, 0_u32);
         let mut changing: Option<ReservationUpdate> = None;
         let mut tick =
             tokio::time::interval_at(tokio::time::Instant::now() + first_check(&unit.id), CHECK_INTERVAL);
@@ -182,6 +187,7 @@ impl Task {
                 // Finish writing a reservation change to the LU record before the LU changes state.
                 record = changed(&mut changing) => {
                     changing = None;
+                    self.shared.reserved_records.update(&record);
                     held.record = record;
                 }
                 changed = self.wanted.changed(), if changing.is_none() && !is_releasing => {
@@ -217,7 +223,8 @@ impl Task {
                         unit.lost(epoch, false);
                     }
                     // An administrator may have cleared the reservations.
-                    changing = changing.or_else(|| Some(self.update_reservations(unit, held, None)));
+                    checks = (checks + 1) % CHECKS_PER_RECORD_READ;
+                    changing = changing.or_else(|| Some(self.update_reservations(unit, held, None, checks == 0)));
                 }
                 owner = lock_checked(&mut check) => {
                     check = None;
@@ -227,10 +234,10 @@ impl Task {
                     }
                 }
                 asked = unit.pr_requests.next(), if changing.is_none() => {
-                    changing = Some(self.update_reservations(unit, held, Some(asked)));
+                    changing = Some(self.update_reservations(unit, held, Some(asked), false));
                 }
                 () = unit.pr_requests.reset.notified(), if changing.is_none() => {
-                    changing = Some(self.update_reservations(unit, held, None));
+                    changing = Some(self.update_reservations(unit, held, None, false));
                 }
             }
             if ask
@@ -281,12 +288,13 @@ impl Task {
     }
 
     /// Executes the reservation request `ask`. If `ask` is `None`, checks instead whether an administrator has changed
-    /// the reservations in the LU record. The future yields the updated LU record.
+    /// the reservations in the LU record. `must_read` forces that read. The future yields the updated LU record.
     fn update_reservations(
         &self,
         unit: &Arc<Unit>,
         held: &Held,
         ask: Option<PrRequest>,
+        must_read: bool,
     ) -> ReservationUpdate {
         let (unit, service) = (unit.clone(), self.shared.service.clone());
         let mut keeper = RecordReservationStore {
@@ -301,7 +309,7 @@ impl Task {
                     Some(ask) => reserve::execute(&unit, &service, ask, &mut keeper).await,
                     None => {
                         // An administrator can only remove registrations, so most LUs need no read.
-                        if !keeper.known.registrations.is_empty()
+                        if (must_read || !keeper.known.registrations.is_empty())
                             && let Some(other) = keeper.poll_external_change().await
                         {
                             reserve::adopt(&unit, &service, other).await;
@@ -337,7 +345,7 @@ impl Task {
         }
         let left = handover_to_stored(&unit.scsi.take_handover_state());
         let leave = |record: &LuRecord| record.release_with_state(&held.holder, left.clone());
-        let released = self.shared.records.transition(&held.record.lu, leave).await;
+        let released = self.end_hold(&held, leave).await;
         if let Err(error) = &released {
             warn!(%error, "cannot record the release; the next owner will fence this client");
             self.dead = Some(held.holder.addr.clone());
@@ -351,11 +359,23 @@ impl Task {
         info!(epoch = epoch.0, "released");
     }
 
+    /// Applies this holder's last step to the LU record. A lost record with reservations is stored again first.
+    async fn end_hold(
+        &self,
+        held: &Held,
+        step: impl FnMut(&LuRecord) -> Result<LuRecord, RecordError>,
+    ) -> Result<LuRecord, TransitionError> {
+        if has_reservations(&held.record) {
+            self.shared.records.read_or_reinstate(&held.record).await?;
+        }
+        self.shared.records.transition(&held.record.lu, step).await
+    }
+
     /// Cleans up after this daemon has lost ownership of the LU. Fences its RADOS client, which may still have I/O in
     /// flight, before the LU can be acquired again.
     async fn handle_loss(&mut self, unit: &Arc<Unit>, held: Held, epoch: LuEpoch) {
         self.set(State::Opening);
-        let noted = self.shared.records.transition(&held.record.lu, |record| record.lose(&held.holder)).await;
+        let noted = self.end_hold(&held, |record| record.lose(&held.holder)).await;
         if let Err(error) = noted {
             debug!(%error, "cannot record the loss");
         }

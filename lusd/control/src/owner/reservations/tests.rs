@@ -56,6 +56,19 @@ async fn persistent_reservations_are_saved_in_the_record() {
 }
 
 #[tokio::test]
+async fn owner_stores_a_lost_record_again_with_its_reservations() {
+    let (_, mut store) = new_store().await;
+    assert_eq!(store.write(&state(1), Default::default()).await, StoreOutcome::Done);
+    store.records.remove(&store.record).await.unwrap();
+    assert_eq!(store.confirm().await, StoreOutcome::Done);
+    assert_eq!(from_stored(&store.records.read(&LU).await.unwrap().unwrap().reservations), state(1));
+    store.records.remove(&store.record).await.unwrap();
+    assert_eq!(store.write(&state(2), Default::default()).await, StoreOutcome::Done);
+    let kept = store.records.read(&LU).await.unwrap().unwrap();
+    assert_eq!((from_stored(&kept.reservations), kept.state.holder()), (state(2), Some(&store.holder)));
+}
+
+#[tokio::test]
 async fn spc2_reservation_is_saved_in_the_record() {
     let (_, mut store) = new_store().await;
     let initiator = InitiatorPort { name: "iqn.a:b".to_owned(), isid: [7; 6] };
