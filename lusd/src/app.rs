@@ -368,7 +368,7 @@ async fn register(
     process::limit_caches(config.shards, config.data_clients * config.data_client_threads);
     let service = DataPath::with_health_checks(config.limits.clone(), config.shards, health_checks.clone());
     let (data_path, checks) = (service.clone(), health_checks.clone());
-    let secrets = secrets::follow(&control, &config.pool, move |secrets| {
+    let secrets = secrets::follow(&control, &config.pool, restored::has_run_daemon(&map), move |secrets| {
         limits::report(&checks, "secrets", secrets.count(), lus_map::secrets::SECRETS_MAX);
         data_path.set_secrets(secrets);
     })
@@ -670,6 +670,7 @@ impl Running {
         };
         let sources = Sources {
             id: self.config.id.clone(),
+            pool: self.config.pool.clone(),
             service: self.service.clone(),
             maps,
             epoch: reconciler.epoch.clone(),
@@ -718,13 +719,12 @@ impl Running {
     ) -> anyhow::Result<RunOutcome> {
         let is_restore = reason.is_restore();
         // List the hosts before their sessions are reset.
-        let lost_logins = matches!(reason, EndReason::PoolReplaced).then(|| {
-            logins::connected(&self.service.tasks.login_tracker, &self.config.id, self.store.origin().when)
-        });
+        let connected =
+            logins::connected(&self.service.tasks.login_tracker, &self.config.id, self.store.origin().when);
         self.plane.end(&reason).await?;
         // Hosts must not wait in the backlog of a listener that nobody accepts from.
         process::discard_stored_listeners();
-        let has_checked_luns = is_restore && self.prepare_restored_map(lost_logins, stop).await?;
+        let has_checked_luns = is_restore && self.prepare_restored_map(connected, stop).await?;
         let hang = self.plane.await_hang().await;
         // A restore is no failure of the daemon, and must not lengthen its next pause. Neither does a hang, because the
         // search for its cause needs the daemon back, and each round takes seconds by itself.

@@ -4,7 +4,9 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use lus_map::health::code::{CLOCK_KEY, EPOCH_KEY, ID_KEY, IO_KEY, IoRates, NOT_NATIVE_KEY, STATUS_KEY};
+use lus_map::health::code::{
+    CLOCK_KEY, EPOCH_KEY, ID_KEY, IO_KEY, IoRates, NOT_NATIVE_KEY, POOL_KEY, STATUS_KEY,
+};
 use lus_map::health::overview::OVERVIEW_KEY;
 use lus_map::liveness::connectivity::{LINKS_KEY, Links};
 use lus_map::{Code, DaemonId, Epoch, HealthSubject, LusMap};
@@ -123,6 +125,8 @@ pub fn publish_health(cluster: &Cluster, id: &DaemonId, health_checks: &HealthCh
 pub struct Sources {
     /// The daemon ID.
     pub id: DaemonId,
+    /// The pool that holds the LUS map.
+    pub pool: String,
     /// The state shared by the daemon's connections.
     pub service: DataPath,
     /// The latest LUS map.
@@ -143,7 +147,7 @@ pub struct Sources {
 
 /// Keeps the daemon's status in the service map up to date.
 pub async fn report(cluster: Cluster, sources: Sources) {
-    let Sources { id, service, maps, epoch, counts, leads, overview, native, connectivity } = sources;
+    let Sources { id, pool, service, maps, epoch, counts, leads, overview, native, connectivity } = sources;
     let mut last = Vec::new();
     let (mut rates, mut sampled, mut total) =
         (IoRates::default(), Instant::now(), service.block.stats.total());
@@ -160,6 +164,7 @@ pub async fn report(cluster: Cluster, sources: Sources) {
         let status = [
             (ID_KEY, id.to_string()),
             (EPOCH_KEY, epoch.borrow().to_string()),
+            (POOL_KEY, pool.clone()),
             ("units_serving", serving.to_string()),
             ("units_waiting", waiting.to_string()),
             ("leader", if leads.borrow().is_some() { "true" } else { "false" }.to_owned()),

@@ -14,9 +14,14 @@ use crate::value::time::Timestamp;
 /// this, each with whatever it has read from outside the map in `seen`. `now` is used for checks that have a grace
 /// period.
 pub fn assemble(map: &LusMap, seen: &Observations, now: Timestamp) -> Vec<HealthCheck> {
+    let stale =
+        map_state::stale(map, seen.newest_epoch.max(seen.daemons.newest_epoch), &seen.unknown_records);
+    // The locks of a daemon with another map look foreign, and a takeover would fence a daemon that serves hosts.
+    let has_other_map = |code: &str| [Code::MapLost, Code::MapRefused].iter().any(|it| it.name() == code);
+    let knows_daemons = stale.is_none() && !seen.daemons.all().any(|(_, it)| has_other_map(&it.code));
     let checks = [
         map_state::disabled(map),
-        map_state::stale(map, seen.newest_epoch, &seen.unknown_records),
+        stale,
         map_state::missing_caps(&seen.missing_caps),
         map_state::dropped_restrictions(&seen.notices),
         paths::one_path(map, &seen.logins, now),
@@ -48,7 +53,7 @@ pub fn assemble(map: &LusMap, seen: &Observations, now: Timestamp) -> Vec<Health
         limits::near(map, &seen.logins),
         failover::no_successor(map),
         location::empty(map),
-        images::foreign_holder(map, seen),
+        images::foreign_holder(map, seen).filter(|_| knows_daemons),
         images::non_primary(map, seen),
         images::starting(map, seen, now),
         images::missing(map, seen),

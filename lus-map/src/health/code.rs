@@ -17,6 +17,8 @@ pub const STATUS_KEY: &str = "troubles";
 pub const ID_KEY: &str = "lus_id";
 /// Key of the map epoch that the daemon has applied, in its status in Ceph's service map.
 pub const EPOCH_KEY: &str = "map_epoch";
+/// Key of the name of the pool that holds that map.
+pub const POOL_KEY: &str = "map_pool";
 /// Key of the daemon's current time in its status in Ceph's service map. The value is in microseconds since the Unix
 /// epoch.
 pub const CLOCK_KEY: &str = "clock";

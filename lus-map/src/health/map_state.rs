@@ -46,7 +46,16 @@ pub(super) fn stale(map: &LusMap, newest: Option<Epoch>, unknown: &[LuRecord]) -
     if detail.is_empty() {
         return None;
     }
-    detail.push(Detail::new(Subject::Cluster, "to restore the correct map: lus map restore FILE"));
+    let is_configured = map.lus().next().is_some() || map.targets().next().is_some();
+    let confirm = if is_configured { " --confirm replace-map" } else { "" };
+    detail.push(Detail::new(
+        Subject::Cluster,
+        "without a backup, log the hosts out and restart the daemons, as doc/backup.md describes",
+    ));
+    detail.push(Detail::new(
+        Subject::Cluster,
+        format!("to restore the correct map: lus map restore FILE{confirm}"),
+    ));
     HealthCheck::from_details(Code::MapLost, detail)
 }
 

@@ -19,6 +19,8 @@ pub struct DaemonReports {
     pub reports: BTreeMap<String, Report>,
     /// Seconds by which a daemon's clock is ahead of the Ceph manager's, by daemon ID. Lists only excessive skew.
     pub clocks: BTreeMap<String, i64>,
+    /// The highest epoch that a daemon has reported for a map in this pool.
+    pub newest_epoch: Option<Epoch>,
 }
 
 impl DaemonReports {

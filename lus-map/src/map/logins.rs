@@ -8,6 +8,7 @@
 use crate::map::sessions::LiveSessions;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::str::FromStr;
 
 use prost::Message;
 
@@ -28,6 +29,9 @@ const LEFT_PREFIX: &str = "left.";
 /// Key prefix for the daemons' watermarks, each of which gives the map epoch up to which a daemon has recorded all
 /// logins.
 pub const LISTED_PREFIX: &str = "daemon.";
+/// Key prefix for the entries that show that the record is as old as a daemon's instance. The rest of a key is the daemon's
+/// ID, and the value is the instance's `up_from` in decimal.
+pub const INSTANCE_PREFIX: &str = "instance.";
 /// Writer level (format version) needed to modify the entries in the logins object.
 const MIN_WRITER: u32 = 1;
 
@@ -171,6 +175,22 @@ pub struct Logins {
 }
 
 impl Logins {
+    /// The logins to assume if the record is lost: every host may have cached every LUN of `targets`.
+    pub fn of_all_hosts(targets: &[Iqn]) -> Self {
+        let (mut all, daemon) = (Self::default(), DaemonId::from_str("unknown").expect("a valid ID"));
+        for target in targets {
+            let (target, daemon) = (target.clone(), daemon.clone());
+            all.insert(Login {
+                target,
+                initiator: String::new(),
+                daemon,
+                since: Epoch(0),
+                when: Timestamp(0),
+            });
+        }
+        all
+    }
+
     /// Decodes and adds the entry stored under `key`. Unknown keys are ignored.
     ///
     /// # Errors

@@ -2,18 +2,25 @@
 //! daemon writes its own keys in one RADOS object. LUN allocation reads the record to avoid reusing a cached number.
 
 use lus_map::sessions::{LIVE_PREFIX, LiveSessions, PortalConnections};
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use lus_map::logins::{LISTED_PREFIX, LOGINS_OBJECT, left_key, left_prefix, login_key, target_prefix};
-use lus_map::{DaemonId, Iqn, Login, LoginWatermark, Logins};
+use lus_map::logins::{
+    INSTANCE_PREFIX, LISTED_PREFIX, LOGINS_OBJECT, left_key, left_prefix, login_key, target_prefix,
+};
+use lus_map::{DaemonId, DaemonInstance, Epoch, InstanceKey, Iqn, Login, LoginWatermark, Logins, LusMap};
 
 use crate::error::StoreError;
 use crate::objects::{Objects, OmapRange, Read, Write, write_or_create};
 
 /// Maximum omap entries read or written per operation.
 const PAGE_PAIRS: usize = 512;
+
+fn instance_key(daemon: &DaemonId) -> String {
+    format!("{INSTANCE_PREFIX}{daemon}")
+}
 
 /// Access to the login record, which lists the hosts that may have LUN numbers cached. Cheap to clone.
 #[derive(Clone)]
@@ -41,6 +48,43 @@ impl LoginStore {
             self.read_prefix(&mut logins, &target_prefix(target)).await?;
         }
         Ok(logins)
+    }
+
+    /// Returns the hosts that may have cached LUNs of `replaced`, a map that a restore replaces.
+    ///
+    /// A lost record looks like an empty one, and later logins create it again. So the record counts only if each daemon
+    /// that is up has [marked](Self::mark_instance) it. Otherwise, and if it is corrupt, the result stands for all hosts.
+    ///
+    /// # Errors
+    /// [`StoreError::Ceph`].
+    pub async fn read_for_restore(&self, replaced: &LusMap) -> Result<Logins, StoreError> {
+        let targets = replaced.targets_with_luns();
+        let mut marks = BTreeMap::new();
+        self.visit(INSTANCE_PREFIX, |key, raw| {
+            let up_from = str::from_utf8(raw).ok().and_then(|text| text.parse().ok());
+            marks.insert(key.to_owned(), up_from.map(Epoch));
+            Ok(())
+        })
+        .await?;
+        let has_marked = |daemon: &DaemonInstance| {
+            marks.get(&instance_key(&daemon.id)).copied().flatten() >= Some(daemon.up_from)
+        };
+        if !replaced.daemons().filter(|daemon| daemon.state.is_up()).all(has_marked) {
+            return Ok(Logins::of_all_hosts(&targets));
+        }
+        match self.read(&targets).await {
+            Err(StoreError::Record { .. }) => Ok(Logins::of_all_hosts(&targets)),
+            read => read,
+        }
+    }
+
+    /// Notes in the record that the instance `me` has started. Call this once, so that a loss of the record shows.
+    ///
+    /// # Errors
+    /// [`StoreError::Ceph`]. Safe to retry.
+    pub async fn mark_instance(&self, me: &InstanceKey) -> Result<(), StoreError> {
+        let set_omap = vec![(instance_key(&me.id), Bytes::from(me.up_from.to_string()))];
+        self.write(Write { set_omap, ..Write::default() }).await
     }
 
     /// Like [`read`](Self::read), but also returns the open sessions, and the hosts that have logged out.

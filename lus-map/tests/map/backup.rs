@@ -111,6 +111,16 @@ fn restore_on_the_same_cluster_keeps_configuration_and_placements() {
 }
 
 #[test]
+fn restore_does_not_end_an_upgrade() {
+    let old = map(LOCAL_FSID, 1, 2);
+    let upgrading = then(&old, change::upgrade::start);
+    let there = destination(LOCAL_FSID, Some(&upgrading));
+    let (new, _) = Backup::new(old, 0).restored(&there, &origin(99)).unwrap();
+    assert!(new.upgrade_writer_limit().is_some());
+    assert_eq!(new.upgrade_writer_limit(), upgrading.upgrade_writer_limit());
+}
+
+#[test]
 fn restore_on_another_cluster_leaves_the_map_disabled() {
     let old = map(LOCAL_FSID, 3, 2);
     let backup = Backup::new(old.clone(), 0);

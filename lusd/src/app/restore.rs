@@ -34,11 +34,12 @@ impl Running {
     /// The output of `stop`, if it resolves before the check has ended.
     pub(super) async fn prepare_restored_map(
         &self,
-        lost_logins: Option<Vec<Login>>,
+        connected: Vec<Login>,
         stop: impl Future<Output = anyhow::Error>,
     ) -> anyhow::Result<bool> {
         let before = self.plane.map_watch().map();
-        let survivor = Survivor { me: self.config.id.clone(), before: before.clone(), lost_logins };
+        let records = self.plane.reserved_records();
+        let survivor = Survivor { me: self.config.id.clone(), before: before.clone(), connected, records };
         let mut protect = pin!(self.protect_luns(&survivor));
         let has_checked = tokio::select! {
             has_checked = &mut protect => has_checked,

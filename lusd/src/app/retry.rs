@@ -12,6 +12,7 @@ use lusd_ceph::{Cluster, Errno, Error};
 use lusd_common::health::HealthChecks;
 use lusd_control::map::errors::health_check_for;
 use lusd_control::map::register::{Disabled, EndReason};
+use lusd_control::map::secrets::SecretsLost;
 use lusd_control::rados::clients::ClientError;
 use lusd_control::rados::fencer::FenceError;
 use tokio::time::Instant;
@@ -90,6 +91,7 @@ fn is_transient(error: &anyhow::Error) -> bool {
     };
     ceph_error(error).is_some_and(|error| error.is_fenced() || error.is_unknown_outcome())
         || error.is::<Disabled>()
+        || error.is::<SecretsLost>()
         || lacks_address(error)
         || error.chain().any(|cause| cause.downcast_ref().is_some_and(of_map))
 }
@@ -229,6 +231,7 @@ impl StartupReporter {
 fn code_of(error: &anyhow::Error, name: &str, pool: &str) -> Code {
     match ceph_error(error) {
         _ if error.is::<Disabled>() => Code::MapDisabled,
+        _ if error.is::<SecretsLost>() => Code::DaemonSecrets,
         _ if lacks_address(error) => Code::DaemonPortal,
         _ if lacks_resources(error) => Code::DaemonFull,
         Some(error) if error.is_fenced() => Code::DaemonFenced,

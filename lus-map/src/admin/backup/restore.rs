@@ -7,14 +7,14 @@ use crate::map::features::DERIVED_FEATURES;
 use crate::model::PlacementReason;
 use crate::model::disk_group::DiskGroup;
 use crate::model::portal::FloatingPortal;
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 
 use uuid::Uuid;
 
 use super::Backup;
 use crate::change::names::all_daemons_can_read;
 use crate::change::restore::protect_luns;
-use crate::change::{Change, Refusal};
+use crate::change::{Change, Refusal, upgrade};
 use crate::increment::{Increment, Origin};
 use crate::logins::Logins;
 use crate::map::LusMap;
@@ -22,7 +22,7 @@ use crate::map::check::Violation;
 use crate::map::key::Key;
 use crate::map::wire::{Entity, LoadError};
 use crate::model::{DISABLED, DaemonInstance, Lu, Meta, WRITER};
-use crate::value::id::{DaemonId, Epoch, LuName};
+use crate::value::id::{DaemonId, Epoch, Iqn, LuName};
 
 /// Minimum number of map epochs that a restore skips. An unknown number of epochs was used after the backup was taken,
 /// and none may be reused.
@@ -117,6 +117,9 @@ impl Backup {
             leader_term: term.saturating_add(TERMS_SKIPPED),
             ..old.clone()
         };
+        // An upgrade is the state of this cluster's daemons, and no configuration.
+        let flags = destination.map.into_iter().flat_map(|map| &map.meta().flags);
+        meta.flags.extend(flags.filter(|flag| upgrade::level_of(flag).is_some()).cloned());
         if !same {
             meta.required_features.insert(DISABLED.to_owned());
         }
@@ -235,6 +238,12 @@ impl Backup {
 }
 
 impl LusMap {
+    /// The targets that have LUNs, including quarantined ones.
+    pub fn targets_with_luns(&self) -> Vec<Iqn> {
+        let luns = self.all_luns().chain(self.all_quarantined_luns());
+        luns.map(|lun| &lun.target).collect::<BTreeSet<_>>().into_iter().cloned().collect()
+    }
+
     /// Applies [`protect_luns`] to this restored map before it is stored, so that no host finds a different disk under
     /// a LUN that it has cached. `before` is the map that the logged-in hosts have seen.
     ///

@@ -1,18 +1,19 @@
 //! Protects the hosts after the LUS map was replaced. Before it restarts, a daemon keeps a LUN number that a host
-//! has cached from pointing to a different disk, and fences the daemons' RADOS clients that the new map lacks.
+//! has cached from pointing to a different disk, stores the reservations that the pool has lost, and fences the daemons'
+//! RADOS clients that the new map lacks. The steps are the same whatever was lost.
 //!
 //! `lus map restore` takes care of both if it can read the old map. If the old map was lost, only the running daemons
 //! still have a copy. So a daemon that starts without one first waits for them.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::anyhow;
 use lus_map::backup::EPOCHS_SKIPPED;
 use lus_map::change::restore::{conflicts, protect_luns};
-use lus_map::{ClientAddr, DaemonId, DaemonInstance, Epoch, Iqn, Login, Logins, LusMap};
-use lus_map_store::{LoginStore, MapStore, StoreError};
+use lus_map::{ClientAddr, DaemonId, DaemonInstance, Login, Logins, LuRecord, LusMap};
+use lus_map_store::{LoginStore, MapStore, RecordStore, StoreError};
+use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tracing::{error, info, warn};
 
@@ -20,7 +21,7 @@ use crate::rados::fencer::Fencer;
 
 /// The timeout of each of these steps, which delay the daemon's restart.
 const TIMEOUT: Duration = Duration::from_secs(20);
-/// The timeout for the login record, whose placement group can be down while that of the map is not.
+/// The timeout for the login record and each LU record, whose placement group can be down while that of the map is not.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(4);
 /// The number of polls for a running daemon, which take 15 s in all. Such a daemon reads the map at least every 10 s.
 /// Polls are counted instead of time, so that a RADOS outage does not use up the wait.
@@ -38,12 +39,15 @@ pub fn has_old_instance(map: &LusMap, id: &DaemonId) -> bool {
     map.daemon(id).is_some_and(|daemon| predates_restore(map, daemon))
 }
 
+/// Whether a daemon has registered since `map` was created or restored. That daemon has created the secrets.
+pub fn has_run_daemon(map: &LusMap) -> bool {
+    map.daemons().any(|daemon| !predates_restore(map, daemon))
+}
+
 /// Whether `map` was restored, and no daemon has registered since. The map cannot tell whether any daemon is running,
 /// because one may have started after the backup.
 fn is_newly_restored(map: &LusMap) -> bool {
-    map.epoch().0 >= EPOCHS_SKIPPED
-        && map.leader().is_none()
-        && map.daemons().all(|daemon| predates_restore(map, daemon))
+    map.epoch().0 >= EPOCHS_SKIPPED && map.leader().is_none() && !has_run_daemon(map)
 }
 
 /// Waits for a running daemon to [check](Survivor::protect) a restored map and register. Returns the latest map.
@@ -71,8 +75,10 @@ pub struct Survivor {
     pub me: DaemonId,
     /// The replaced map.
     pub before: Arc<LusMap>,
-    /// The hosts that were connected to this daemon, if the login record was deleted with the map's pool.
-    pub lost_logins: Option<Vec<Login>>,
+    /// The hosts that were connected to this daemon.
+    pub connected: Vec<Login>,
+    /// The records of this daemon's LUs that have reservations.
+    pub records: Vec<LuRecord>,
 }
 
 /// The result of [`Survivor::protect`].
@@ -99,7 +105,8 @@ impl Survivor {
                 return Err(StoreError::Lost { records: 0 });
             }
             is_served = map.daemons().any(|daemon| daemon.id != self.me && !predates_restore(&map, daemon));
-            self.update_map(store, &self.logins(store).await).await
+            let (logins, ()) = tokio::join!(self.logins(store), self.reinstate_records(store));
+            self.update_map(store, &logins).await
         };
         let error = match timeout(TIMEOUT, attempt).await {
             Ok(Ok(())) => return Protection::Done,
@@ -129,31 +136,37 @@ impl Survivor {
 
     /// The hosts that may have cached LUNs of the old map. Without an intact login record, that is every host.
     async fn logins(&self, store: &MapStore) -> Logins {
-        let luns = self.before.all_luns().chain(self.before.all_quarantined_luns());
-        let targets: Vec<Iqn> =
-            luns.map(|lun| &lun.target).collect::<BTreeSet<_>>().into_iter().cloned().collect();
         let record = LoginStore::new(store.objects());
         let recorded = async {
-            match &self.lost_logins {
-                // Other daemons have other hosts, so the record is still incomplete afterwards.
-                Some(connected) => record.add_logins(connected).await.map(|()| None),
-                None => record.read(&targets).await.map(Some),
-            }
+            // A new record must have this daemon's hosts, or their old LUN numbers would be released.
+            record.add_logins(&self.connected).await?;
+            record.read_for_restore(&self.before).await
         };
         match timeout(RECORD_TIMEOUT, recorded).await {
-            Ok(Ok(Some(logins))) => return logins,
-            Ok(Ok(None)) => {}
+            Ok(Ok(logins)) => return logins,
             Ok(Err(error)) => {
                 warn!(%error, "cannot use the login record: assuming that all hosts are logged in")
             }
             Err(_) => warn!("timed out on the login record: assuming that all hosts are logged in"),
         }
-        let (mut logins, since, when) = (Logins::default(), Epoch(0), store.origin().when);
-        for target in targets {
-            // An empty name stands for all hosts.
-            logins.insert(Login { target, initiator: String::new(), daemon: self.me.clone(), since, when });
+        Logins::of_all_hosts(&self.before.targets_with_luns())
+    }
+
+    /// Stores the records that the pool has lost. One that fails does not hold up the other LUs.
+    async fn reinstate_records(&self, store: &MapStore) {
+        let mut writes = JoinSet::new();
+        for known in self.records.iter().cloned() {
+            let (records, name) = (RecordStore::new(store.objects()), self.before.lu_name(&known.lu));
+            writes.spawn(async move {
+                let error = match timeout(RECORD_TIMEOUT, records.read_or_reinstate(&known)).await {
+                    Ok(Ok(_)) => return,
+                    Ok(Err(error)) => error.to_string(),
+                    Err(_) => NO_ANSWER.to_owned(),
+                };
+                error!(lu = %name, %error, "cannot make sure that the pool still has the LU's reservations");
+            });
         }
-        logins
+        writes.join_all().await;
     }
 }
 

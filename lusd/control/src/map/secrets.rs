@@ -14,13 +14,20 @@ use tracing::info;
 /// How long the secrets may be unreadable before health reports that. Long enough for the peering of their placement group.
 const REPORT_AFTER: Duration = Duration::from_secs(5);
 
+const RESTORE: &str = "lus map restore FILE --confirm replace-map";
+
+/// The pool has lost the secrets, but not the map. Only the secrets say which hosts must authenticate.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("the secrets are gone, so hosts could log in without them; to restore a backup: {RESTORE}")]
+pub struct SecretsLost;
+
 /// Keeps a health check raised while the secrets cannot be read. Runs until the future is dropped.
 pub(crate) async fn report(secrets: SecretRefresher, pool: String, health_checks: Arc<HealthChecks>) {
     let describe = |failure| match failure {
         SecretsFailure::NoAnswer => format!("pool '{pool}' does not answer; see: ceph health detail"),
-        SecretsFailure::Missing => "they are gone; to restore a backup: lus map restore FILE".to_owned(),
+        SecretsFailure::Missing => format!("they are gone; to restore a backup: {RESTORE}"),
         SecretsFailure::Damaged => format!(
-            "they are damaged; if you have a backup with its secrets file, run: {} && lus map restore FILE",
+            "they are damaged; if you have a backup with its secrets file, run: {} && {RESTORE}",
             command!("rados -p {} -N {} rm {}", pool, SECRETS_NAMESPACE, SECRETS_OBJECT)
         ),
         SecretsFailure::Ceph(error) => error,
@@ -38,10 +45,12 @@ pub(crate) async fn report(secrets: SecretRefresher, pool: String, health_checks
 /// accept logins, because it would not know which hosts have to authenticate.
 ///
 /// # Errors
-/// If the secrets cannot be read. A permission error names the required caps.
+/// If the secrets cannot be read. A permission error names the required caps. [`SecretsLost`] if they are missing although
+/// they `have_existed`.
 pub async fn follow(
     control: &Cluster,
     pool: &str,
+    have_existed: bool,
     set: impl Fn(lus_map::Secrets) + Send + Sync + 'static,
 ) -> anyhow::Result<SecretWatch> {
     let opened = control.pool(pool, Some(SECRETS_NAMESPACE)).await;
@@ -52,7 +61,11 @@ pub async fn follow(
         info!(version = secrets.version(), subjects = secrets.iter().count(), "secrets read");
         set(secrets);
     };
-    match SecretWatch::start(SecretStore::open(&opened), challenge_key, apply).await {
+    let store = SecretStore::open(&opened);
+    if have_existed && matches!(store.read().await, Ok(None)) {
+        return Err(SecretsLost.into());
+    }
+    match SecretWatch::start(store, challenge_key, apply).await {
         Err(StoreError::Ceph(error)) if error.is_permission_denied() => {
             Err(anyhow!(error).context(format!(
                 "the daemon's caps do not let it read the CHAP secrets: osd 'allow rwx pool={pool}' or 'allow rwx \

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, HashMap};
 
 pub(crate) use lus_map::health::DaemonReports;
-use lus_map::health::code::{CLOCK_KEY, EPOCH_KEY, ID_KEY, Report, STATUS_KEY};
+use lus_map::health::code::{CLOCK_KEY, EPOCH_KEY, ID_KEY, POOL_KEY, Report, STATUS_KEY};
 use lus_map::liveness::connectivity::{LINKS_KEY, Links};
 use lus_map::{ClientAddr, DaemonId, Epoch, LusMap};
 use serde::Deserialize;
@@ -42,7 +42,8 @@ pub(crate) async fn fetch(session: &Session, map: &LusMap) -> DaemonReports {
         Some((responding, clients)) => silent(map, responding, &clients, &entries),
         None => (Vec::new(), 0),
     };
-    DaemonReports { silent, unnamed, reports: reports_of(&status), clocks: clocks_of(&status) }
+    let newest_epoch = newest_epoch_in(&status, session.lus_pool());
+    DaemonReports { silent, unnamed, reports: reports_of(&status), clocks: clocks_of(&status), newest_epoch }
         .distrusting_down_daemons(map)
         .without_outdated(map, &epochs_of(&status))
 }
@@ -51,6 +52,16 @@ pub(crate) async fn fetch(session: &Session, map: &LusMap) -> DaemonReports {
 pub(crate) async fn newest_epoch(session: &Session) -> Epoch {
     let status = session.mgr_command("service status").await.unwrap_or_default();
     epochs_of(&status).into_values().max().unwrap_or(Epoch(0))
+}
+
+/// The highest epoch that a daemon has reported for a map in this session's pool. A report outlives its daemon by a minute.
+pub(crate) async fn newest_epoch_of_pool(session: &Session) -> Option<Epoch> {
+    newest_epoch_in(&session.mgr_command("service status").await?, session.lus_pool())
+}
+
+fn newest_epoch_in(status: &Value, pool: &str) -> Option<Epoch> {
+    let of_pool = daemons_of(status).filter(|(_, entry)| entry["status"][POOL_KEY].as_str() == Some(pool));
+    of_pool.filter_map(|(_, entry)| entry["status"][EPOCH_KEY].as_str()?.parse().ok()).map(Epoch).max()
 }
 
 /// Finds the daemons that are up in `map` but whose RADOS client is not among the `clients` that answered the notify.

@@ -29,6 +29,8 @@ pub(crate) const WAIT_NOTICE: Duration = Duration::from_secs(10);
 /// Timeout for best-effort monitor and manager commands, whose result the caller can do without.
 const MANAGER_TIMEOUT: Duration = Duration::from_secs(3);
 
+const RESTORE_ADVICE: &str = "restore a backup with: lus map restore FILE";
+
 /// Timeout for shutting down the RADOS client.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -270,7 +272,7 @@ impl Session {
                     Err(error) => Err(error.into()),
                 }
             }
-            Err(error) => Err(error.into()),
+            Err(error) => Err(unreadable_map(error)),
         }
     }
 
@@ -292,7 +294,7 @@ impl Session {
     /// # Errors
     /// The map cannot be read or created.
     pub(crate) async fn load_or_create_map(&self) -> Result<Arc<LusMap>> {
-        Ok(waiting("the LUS map", self.store.latest_or_create()).await?)
+        waiting("the LUS map", self.store.latest_or_create()).await.map_err(unreadable_map)
     }
 
     /// Loads the map as of `epoch`.
@@ -515,11 +517,21 @@ async fn cannot_connect(error: &lusd_ceph::Error, options: &ClusterOptions) -> F
     Failure::new(error.errno(), format!("cannot connect to the cluster as {name}: {error}{hint}"))
 }
 
+/// Converts an error from reading the map. That of a damaged map gets the remedy.
+fn unreadable_map(error: StoreError) -> Failure {
+    match error {
+        StoreError::Load(lus_map::LoadError::Corrupt(_)) | StoreError::Apply(_) => {
+            Failure::new(Errno::from_raw(error.errno()), format!("{error}; {RESTORE_ADVICE}"))
+        }
+        error => error.into(),
+    }
+}
+
 /// The error for a missing LUS pool, with the command that creates it.
 fn no_pool(pool: &str) -> Failure {
     let command = lus_map::caps::init_command(pool);
     Failure::not_found(format!(
-        "the pool of the LUS map, '{pool}', does not exist; create it with: {command}"
+        "the pool of the LUS map, '{pool}', does not exist; create it with: {command}\nif it was lost, then {RESTORE_ADVICE}"
     ))
 }
 

@@ -92,6 +92,8 @@ impl Survey {
         for (id, facts) in &mut self.facts {
             facts.is_changing = changes.affects(id);
         }
+        // The daemons may have reported a later epoch than that of the survey's map.
+        self.reports.newest_epoch = None;
         if changes.affects_all {
             (self.reports.silent, self.reports.unnamed) = (Vec::new(), 0);
         }

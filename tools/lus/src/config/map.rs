@@ -8,18 +8,20 @@ mod file;
 mod groups;
 pub(crate) mod images;
 mod leftover_locks;
+mod losses;
 pub(crate) mod lost;
 mod mirror_ids;
 mod other_images;
 mod promote;
 mod secrets;
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use lus_map::backup::{Backup, RestoreDestination};
 use lus_map::change::restore::conflicts;
-use lus_map::{Epoch, Iqn, Lu, LusMap, SnapshotScope, command};
+use lus_map::{Epoch, Lu, LusMap, SnapshotScope};
 use lus_map_store::StoreError;
 use lusd_ceph::Errno;
 use uuid::Uuid;
@@ -35,7 +37,7 @@ use crate::cli::options::reject_dash;
 use crate::cli::output::{Reply, count, first_few, print_stderr};
 use crate::cluster::daemon_reports;
 use crate::cluster::protection;
-use crate::cluster::session::Session;
+use crate::cluster::session::{Session, waiting};
 
 const BACKUP_EXAMPLES: &str = "\
 Examples:
@@ -59,7 +61,7 @@ If the map is lost, only the stored keys show such changes.
 If FILE.secrets is missing, hosts whose secrets the cluster no longer has are locked out until they get new ones.
 
 A LUN is left unmapped if a logged-in host has seen a different disk under that number. The command prints how to map it after the host has logged \
-out. The restore is refused while an operation (see lus lu op ls) is running on a disk that is not in the backup.
+out. If the map is lost, only running daemons can make that check, so leave them running. The restore is refused while an operation (see lus lu op ls) is running on a disk that is not in the backup.
 
 On another cluster, nothing is served until you run lus map enable. A host that saw the disks \
 of both clusters would treat them as two paths to one disk and corrupt their data.";
@@ -209,8 +211,9 @@ impl RestoreArgs {
         };
         let configured = there.filter(|map| map.lus().next().is_some() || map.targets().next().is_some());
         // If the whole pool was lost, only the running daemons know their epoch.
+        let reported = daemon_reports::newest_epoch_of_pool(session).await;
         let epoch = match configured {
-            Some(_) => epoch,
+            Some(_) => epoch.max(reported.unwrap_or(epoch)),
             None => epoch.max(daemon_reports::newest_epoch(session).await),
         };
         let secrets = SecretsRestore::plan(session, &self.file, &backup, there).await?;
@@ -220,6 +223,11 @@ impl RestoreArgs {
         access::add_risks(session, fsid, baseline, &backup, &secrets, &mut risks).await?;
         risks.refusal("to restore it,").map_or(Ok(()), Err)?;
         warnings.extend(risks.messages());
+        let is_outdated = baseline.is_some_and(|map| reported > Some(map.epoch()));
+        let was_lost = (baseline.is_none() || is_outdated) && backup.is_from_cluster(fsid);
+        if was_lost {
+            warnings.extend(losses::lost_state(session, backup.map()).await);
+        }
         if baseline.is_none() && backup.is_from_cluster(fsid) && backup.map().targets().next().is_some() {
             warnings.push(format!(
                 "there was no map to compare with: if you have revoked any access since {}, revoke it again",
@@ -240,14 +248,16 @@ impl RestoreArgs {
             mirror_ids::store(session, &map, backup.mirror_ids()).await?;
             resolve_images(session, &map).await?.missing
         };
-        let (map, kept) = match there.map {
+        let (map, mut kept) = match there.map {
             Some(before) => unmap_conflicting_luns(session, map, before, backup.map()).await?,
             None => (map, Vec::new()),
         };
         let (epoch, said) = (map.epoch(), summary(&map));
         warnings.extend(access::remember(session, there.map, &backup, &map).await);
         // A restore restarts the daemons. One that answers now is waited for, also while it has no watch.
-        let alive = store.probe_daemons().await.map(|probe| probe.present.into_iter().collect());
+        let alive: BTreeSet<_> =
+            store.probe_daemons().await.map(|probe| probe.present.into_iter().collect()).unwrap_or_default();
+        let has_daemons = reported.is_some() || !alive.is_empty();
         if let Some(replaced) = over
             && let Err(error) = store.archive_history(replaced).await
         {
@@ -257,7 +267,10 @@ impl RestoreArgs {
         // The leader archives it too, but the map could be lost or replaced before there is one.
         let _ = store.archive(&increment).await;
         // A daemon that misses the notify picks up the new map on its next poll.
-        let _ = tokio::join!(notified.finished(), session.confirm(epoch, &map, alive.unwrap_or_default()));
+        let _ = tokio::join!(notified.finished(), session.confirm(epoch, &map, alive));
+        if was_lost {
+            kept.extend(losses::await_checked_luns(session, &map, has_daemons).await);
+        }
         let mut reply = Reply::done(format!(
             "restored {said} from epoch {}; the map is now at epoch {epoch}",
             backup.map().epoch()
@@ -276,7 +289,7 @@ impl RestoreArgs {
                  must never see the disks of both clusters",
                 backup.map().fsid()
             ));
-            reply = host_steps(backup.map()).fold(reply, Reply::note);
+            reply = host_steps(backup.map()).fold(reply, Reply::note).note(losses::NO_RESERVATIONS);
         }
         Ok(missing.iter().fold(reply, |reply, name| reply.note(format!("there is no image {name} here"))))
     }
@@ -348,24 +361,9 @@ async fn unmap_conflicting_luns(
     before: &LusMap,
     backup: &LusMap,
 ) -> Result<(LusMap, Vec<String>)> {
-    let mut targets: Vec<Iqn> =
-        before.all_luns().chain(before.all_quarantined_luns()).map(|lun| lun.target.clone()).collect();
-    targets.sort();
-    targets.dedup();
-    let logins = session.logins(&targets).await?;
-    let mut notes = Vec::new();
-    for lun in conflicts(&map, before, &logins) {
-        let Some(name) = map.lu(&lun.lu).map(Lu::name) else { continue };
-        let to = match (&lun.group, &lun.host) {
-            (Some(group), _) => command!(" --group {}", group),
-            (None, Some(host)) => command!(" --host {}", host),
-            (None, None) => String::new(),
-        };
-        let again = command!("lus lun map {} {} --lun {}", lun.target, name, lun.lun)
-            + &to
-            + if lun.read_only { " --read-only" } else { "" };
-        notes.push(format!("{name} is not mapped, because hosts that are logged in know another disk as LUN {}; when they have logged out: {again}", lun.lun));
-    }
+    let logins = waiting("the login records", session.login_store().read_for_restore(before)).await?;
+    let conflicts = conflicts(&map, before, &logins);
+    let mut notes = Vec::from_iter(conflicts.into_iter().filter_map(|lun| losses::unmapped_lun(&map, lun)));
     notes.sort();
     notes.dedup();
     let state = |lu: &Lu| (lu.backend.clone(), lu.released, lu.trashed.is_some());

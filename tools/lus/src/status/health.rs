@@ -14,6 +14,7 @@ use lus_map::health::{
 };
 use lus_map::operation::Operation;
 use lus_map::{Code, HealthCheck, Lu, LusMap, Timestamp};
+use lus_map_store::StoreError;
 use serde_json::{Map, Value, json};
 use tokio::time::{Instant, sleep};
 
@@ -21,6 +22,7 @@ use self::mute::MuteCommand;
 pub(crate) use self::mute::Mutes;
 use crate::cli::error::Result;
 use crate::cli::output::Reply;
+use crate::cluster::daemon_reports;
 use crate::cluster::facts::Facts;
 use crate::cluster::session::{LoadedMap, Session};
 use crate::cluster::state::State;
@@ -97,7 +99,14 @@ pub(crate) async fn collect(session: &Session) -> Result<Health> {
             let checks = checks(&map, &facts, Observations { daemons, ..seen }, session.now());
             Health { map: Some(map), facts, checks }
         }
-        LoadedMap::NotCreated => Health::default(),
+        // If the pool has lost all its objects, only the daemons know that it had a map.
+        LoadedMap::NotCreated => {
+            let has_existed = daemon_reports::newest_epoch_of_pool(session).await.is_some();
+            // The first daemon may have created the map meanwhile.
+            let is_lost = has_existed && !matches!(session.find_map().await?, LoadedMap::Map(_));
+            let checks = Vec::from_iter(is_lost.then(|| lost::lost(&StoreError::Lost { records: 0 })));
+            Health { checks, ..Health::default() }
+        }
         LoadedMap::Lost(error) => Health { checks: vec![lost::lost(&error)], ..Health::default() },
     })
 }

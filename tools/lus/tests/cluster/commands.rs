@@ -23,7 +23,8 @@ fn missing_pool_error_suggests_lus_init() {
         assert_eq!(
             f.lus(line).failure(2),
             format!(
-                "Error ENOENT: the pool of the LUS map, '{pool}', does not exist; create it with: lus --lus-pool {pool} init"
+                "Error ENOENT: the pool of the LUS map, '{pool}', does not exist; create it with: lus --lus-pool {pool} init\n\
+                 if it was lost, then restore a backup with: lus map restore FILE"
             )
         );
     }

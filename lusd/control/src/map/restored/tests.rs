@@ -5,7 +5,7 @@ use lus_map::change::lu::{self, AddLu};
 use lus_map::change::lun::{self, MapLun};
 use lus_map::change::target;
 use lus_map::logins::{LISTED_PREFIX, LOGINS_OBJECT};
-use lus_map::{Backend, LuId};
+use lus_map::{Backend, Epoch, Holder, Iqn, LuId};
 use lus_map_store::memory::{Memory, WriteFault};
 use lusd_ceph::Errno;
 use uuid::Uuid;
@@ -29,14 +29,40 @@ async fn store_with(memory: &Memory, name: &str, id: u128) -> MapStore {
     store
 }
 
-async fn fixture(lost_logins: Option<Vec<Login>>) -> (Survivor, Memory, MapStore) {
-    let before = store_with(&Memory::default(), "known", 1).await.latest().await.unwrap();
+fn registration(id: &str, nonce: u32) -> Register {
+    Register {
+        id: id.parse().unwrap(),
+        portals: Vec::new(),
+        hostname: String::new(),
+        version: String::new(),
+        control_addr: format!("127.0.0.1:0/{nonce}").parse().unwrap(),
+        data_addrs: Vec::new(),
+        peer: None,
+    }
+}
+
+/// The daemons a and c are up in the old map. The pool of the restored one has no login record.
+async fn fixture(connected: Vec<Login>) -> (Survivor, Memory, MapStore) {
+    let old = store_with(&Memory::default(), "known", 1).await;
     let memory = Memory::default();
     let store = store_with(&memory, "restored", 2).await;
+    for daemon in [registration("a", 1), registration("c", 3)] {
+        old.update(|map, origin| daemon::register(map, origin, &daemon)).await.unwrap();
+    }
     // A restored map has a later epoch.
-    let other = format!("{TARGET}2").parse().unwrap();
-    store.update(|map, origin| target::create(map, origin, &other, true)).await.unwrap();
-    (Survivor { me: "a".parse().unwrap(), before, lost_logins }, memory, store)
+    for number in 2..5 {
+        let other = format!("{TARGET}{number}").parse().unwrap();
+        store.update(|map, origin| target::create(map, origin, &other, true)).await.unwrap();
+    }
+    let before = old.latest().await.unwrap();
+    (Survivor { me: "a".parse().unwrap(), before, connected, records: Vec::new() }, memory, store)
+}
+
+/// Marks the login record as the given daemons of the old map have done when they started.
+async fn mark(survivor: &Survivor, store: &MapStore, daemons: &[&str]) {
+    for daemon in survivor.before.daemons().filter(|daemon| daemons.contains(&daemon.id.as_str())) {
+        LoginStore::new(store.objects()).mark_instance(&daemon.key()).await.unwrap();
+    }
 }
 
 async fn is_mapped(store: &MapStore) -> bool {
@@ -45,7 +71,8 @@ async fn is_mapped(store: &MapStore) -> bool {
 
 #[tokio::test]
 async fn lun_stays_mapped_only_if_the_login_record_shows_that_no_host_knows_it() {
-    let (survivor, memory, store) = fixture(None).await;
+    let (survivor, memory, store) = fixture(Vec::new()).await;
+    mark(&survivor, &store, &["a", "c"]).await;
     assert!(matches!(survivor.protect(&store).await, Protection::Done));
     assert!(is_mapped(&store).await);
     memory.edit(LOGINS_OBJECT, |record| {
@@ -56,11 +83,41 @@ async fn lun_stays_mapped_only_if_the_login_record_shows_that_no_host_knows_it()
 }
 
 #[tokio::test]
+async fn lun_is_unmapped_if_the_login_record_is_missing_or_younger_than_a_daemon() {
+    for marked in [&[][..], &["a"], &["c"]] {
+        let (survivor, _, store) = fixture(Vec::new()).await;
+        mark(&survivor, &store, marked).await;
+        assert!(matches!(survivor.protect(&store).await, Protection::Done));
+        assert!(!is_mapped(&store).await, "{marked:?}");
+    }
+}
+
+#[tokio::test]
+async fn lost_record_is_stored_again_unless_another_daemon_has_claimed_its_lu() {
+    let (mut survivor, _, store) = fixture(Vec::new()).await;
+    let holder = |daemon: &str| Holder {
+        daemon: daemon.parse().unwrap(),
+        up_from: Epoch(5),
+        addr: "127.0.0.1:0/7".parse().unwrap(),
+    };
+    let [lost, blank, claimed] = [1, 2, 3].map(|id| LuId(Uuid::from_u128(id)));
+    survivor.records =
+        [lost, blank, claimed].map(|lu| LuRecord::new(lu).claim(&holder("a")).unwrap()).to_vec();
+    let records = RecordStore::new(store.objects());
+    records.read_or_create(&blank).await.unwrap();
+    let other = records.transition(&claimed, |record| record.claim(&holder("c"))).await.unwrap();
+    assert!(matches!(survivor.protect(&store).await, Protection::Done));
+    for expected in [&survivor.records[0], &survivor.records[1], &other] {
+        assert_eq!(records.read(&expected.lu).await.unwrap().as_ref(), Some(expected));
+    }
+}
+
+#[tokio::test]
 async fn lun_is_unmapped_although_a_full_pool_refuses_a_new_login_record() {
     let (target, daemon) = (TARGET.parse().unwrap(), "a".parse().unwrap());
     let login =
         Login { target, initiator: "host".to_owned(), daemon, since: Epoch(1), when: lus_map::Timestamp(1) };
-    let (survivor, memory, store) = fixture(Some(vec![login])).await;
+    let (survivor, memory, store) = fixture(vec![login]).await;
     memory.fail_writes([WriteFault::Fails(Errno::EDQUOT)]);
     assert!(matches!(survivor.protect(&store).await, Protection::Done));
     assert!(!is_mapped(&store).await);
@@ -68,22 +125,14 @@ async fn lun_is_unmapped_although_a_full_pool_refuses_a_new_login_record() {
 
 #[tokio::test]
 async fn failed_attempt_is_repeated_until_the_daemon_is_fenced_or_another_one_has_registered() {
-    let (survivor, memory, store) = fixture(Some(Vec::new())).await;
+    let (survivor, memory, store) = fixture(Vec::new()).await;
     let fail = async |errno| {
         memory.fail_writes([WriteFault::Fails(errno)]);
         survivor.protect(&store).await
     };
     assert!(matches!(fail(Errno::EPERM).await, Protection::Retry(_)));
     assert!(matches!(fail(Errno::ESHUTDOWN).await, Protection::Abandoned(_)));
-    let other = Register {
-        id: "b".parse().unwrap(),
-        portals: Vec::new(),
-        hostname: String::new(),
-        version: String::new(),
-        control_addr: "127.0.0.1:0/2".parse().unwrap(),
-        data_addrs: Vec::new(),
-        peer: None,
-    };
+    let other = registration("b", 2);
     store.update(|map, origin| daemon::register(map, origin, &other)).await.unwrap();
     assert!(matches!(fail(Errno::EPERM).await, Protection::Abandoned(_)));
     assert!(matches!(survivor.protect(&store).await, Protection::Done), "it still makes each attempt");
@@ -92,7 +141,7 @@ async fn failed_attempt_is_repeated_until_the_daemon_is_fenced_or_another_one_ha
 
 #[tokio::test]
 async fn empty_map_is_left_unchanged_until_the_next_restore() {
-    let (survivor, ..) = fixture(Some(Vec::new())).await;
+    let (survivor, ..) = fixture(Vec::new()).await;
     let store = MapStore::with_objects(Arc::new(Memory::default()), "client.test", Uuid::nil().to_string());
     let empty = store.create().await.unwrap();
     assert!(matches!(survivor.protect(&store).await, Protection::Retry(_)));

@@ -1,0 +1,101 @@
+//! Tells the administrator how a restored configuration differs from the lost one.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use lus_map::snapshot_set::SNAPSHOTS_OBJECT;
+use lus_map::{Lu, LunMapping, LusMap, command};
+use lus_map_store::Read;
+use tokio::time::{sleep, timeout};
+
+use crate::cli::output::{count, print_stderr};
+use crate::cluster::session::Session;
+
+/// How long the command waits for the daemons' check of the LUNs. A daemon that lacks the old map registers only after 15 s,
+/// so one that registers within this time has made the check.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(8);
+const CHECK_POLL: Duration = Duration::from_millis(250);
+
+/// The effect of a restore on another cluster.
+pub(super) const NO_RESERVATIONS: &str = "a backup has no reservations, so a fenced host can write to a shared disk again; keep \
+                                          such a host away until its cluster has registered and fenced it again";
+const UNCHECKED: &str = "no daemon has checked the restored LUNs yet. A daemon that has kept running unmaps each LUN that led \
+                         to another disk before the loss. If none has, a host can write to another disk: before a daemon \
+                         starts, log out each host whose LUNs have changed since the backup";
+
+/// Describes a LUN of `restored` that stays unmapped, with the command that maps it.
+pub(super) fn unmapped_lun(restored: &LusMap, lun: &LunMapping) -> Option<String> {
+    let name = restored.lu(&lun.lu).map(Lu::name)?;
+    let to = match (&lun.group, &lun.host) {
+        (Some(group), _) => command!(" --group {}", group),
+        (None, Some(host)) => command!(" --host {}", host),
+        (None, None) => String::new(),
+    };
+    let again = command!("lus lun map {} {} --lun {}", lun.target, name, lun.lun)
+        + &to
+        + if lun.read_only { " --read-only" } else { "" };
+    Some(format!(
+        "{name} is not mapped, because hosts that are logged in know another disk as LUN {}; when they have logged out: {again}",
+        lun.lun
+    ))
+}
+
+/// Describes the state that the pool has lost with the map, and that `backup` lacks. Call this before the daemons get the
+/// restored map, because they then create new records.
+pub(super) async fn lost_state(session: &Session, backup: &LusMap) -> Vec<String> {
+    let mut missing = 0;
+    for lu in backup.lus().filter(|lu| backup.placement(&lu.id).is_some()) {
+        missing += usize::from(matches!(session.record(&lu.id).await, Ok(None)));
+    }
+    let mut notes = Vec::new();
+    if missing > 0 {
+        notes.push(format!(
+            "the pool has lost the records of {}, and a backup has no reservations. They return only if the disk's owner has \
+             kept running; otherwise a fenced host can write again. Check each shared disk with lus lu info",
+            count(missing, "disk")
+        ));
+    }
+    let catalog =
+        session.store().objects().read(SNAPSHOTS_OBJECT, Read { xattrs: true, ..Read::default() }).await;
+    let may_have_had_one =
+        missing > 0 || backup.disk_groups().next().is_some() || backup.schedules().next().is_some();
+    if may_have_had_one && catalog.is_err_and(|error| error.is_not_found()) {
+        notes.push(
+            "the pool has no snapshot catalog, and a backup has none either. Earlier group snapshots and scheduled snapshots \
+             are now ordinary snapshots of the single disks, which no schedule removes, and their holds are no longer listed"
+                .to_owned(),
+        );
+    }
+    notes
+}
+
+/// Describes the LUNs that the daemons have unmapped from `restored`, a map that has replaced a lost one. Waits for their check
+/// if `has_daemons`.
+pub(super) async fn await_checked_luns(
+    session: &Session,
+    restored: &LusMap,
+    has_daemons: bool,
+) -> Vec<String> {
+    if restored.all_luns().next().is_none() {
+        return Vec::new();
+    }
+    if !has_daemons {
+        return vec![UNCHECKED.to_owned()];
+    }
+    print_stderr(format_args!("waiting for the daemons to check the restored LUNs ..."));
+    let checked = async {
+        loop {
+            match session.store().latest().await {
+                Ok(map) if map.daemons().any(|daemon| daemon.up_from > restored.epoch()) => return map,
+                _ => sleep(CHECK_POLL).await,
+            }
+        }
+    };
+    let Ok(latest) = timeout(CHECK_TIMEOUT, checked).await else { return vec![UNCHECKED.to_owned()] };
+    let kept: BTreeSet<_> = latest.all_luns().map(LunMapping::key).collect();
+    let unmapped = restored.all_luns().filter(|lun| !kept.contains(&lun.key()));
+    let mut notes = Vec::from_iter(unmapped.filter_map(|lun| unmapped_lun(restored, lun)));
+    notes.sort();
+    notes.dedup();
+    notes
+}
