@@ -454,6 +454,9 @@ impl Config {
             .option("log_to_stderr", "false")
             .option("err_to_stderr", "false")
             .option("pid_file", "")
+            // At these limits a request blocks its thread, so one hung pool could stop the whole control plane.
+            .option("objecter_inflight_ops", "0")
+            .option("objecter_inflight_op_bytes", "0")
             // The objecter pings watches once per tick. The default tick of 5 s is as long as the map watch's timeout,
             // so shorten it.
             .option("objecter_tick_interval", "1")

@@ -14,6 +14,8 @@
 //!   writes the changed keys, the increment and the new epoch. A writer that loses the race rereads the map.
 //! - An unknown outcome (-110, ETIMEDOUT) is never treated as a failure: the object is read back to determine whether
 //!   the write was applied.
+//! - A request waits for as long as Ceph stalls. One that an OSD has dropped is sent again, or ends with an unknown
+//!   outcome ([`lusd_ceph::DropDetector`]).
 //! - A lost notify causes delay but is safe: readers also poll, and every write is conditional.
 //! - This crate is not on the I/O path.
 #![forbid(unsafe_code)]

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use lusd_ceph::{Errno, Error};
+use lusd_ceph::{DropDetector, Errno, Error, Probing};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{mpsc, oneshot};
 
@@ -56,6 +56,8 @@ struct State {
     /// Clients to which notifies are not delivered.
     notifies_blocked: BTreeSet<String>,
     reads: usize,
+    /// While this is set, requests are never answered.
+    pool_is_lost: bool,
 }
 
 struct Watcher {
@@ -73,19 +75,20 @@ enum Event {
 #[derive(Clone)]
 pub struct Memory {
     state: Arc<Mutex<State>>,
+    detector: Arc<DropDetector>,
     client: String,
 }
 
 impl Default for Memory {
     fn default() -> Self {
-        Self { state: Arc::default(), client: "127.0.0.1:0/1".to_owned() }
+        Self { state: Arc::default(), detector: Arc::default(), client: "127.0.0.1:0/1".to_owned() }
     }
 }
 
 impl Memory {
     /// Returns a handle to the same objects that acts as the RADOS client at `address`.
     pub fn client(&self, address: impl Into<String>) -> Self {
-        Self { state: Arc::clone(&self.state), client: address.into() }
+        Self { client: address.into(), ..self.clone() }
     }
 
     /// Hides or shows a client's watches in watcher listings, as if the watches had timed out.
@@ -144,6 +147,30 @@ impl Memory {
         for watcher in self.state().watchers.drain(..) {
             drop(watcher.events.try_send(Event::Broken));
         }
+    }
+
+    /// Loses all objects, as after the loss of their OSDs. Requests are dropped until [`Self::recreate_pool`].
+    pub fn lose_pool(&self) {
+        let mut state = self.state();
+        state.pool_is_lost = true;
+        state.objects.clear();
+    }
+
+    /// Answers new requests again, as after `ceph osd force-create-pg`. All watches break.
+    pub fn recreate_pool(&self) {
+        self.state().pool_is_lost = false;
+        self.break_watches();
+    }
+
+    /// Lets a request pass, unless the pool is lost. It then ends as in [`lusd_ceph::Pool`]: with ETIMEDOUT, once
+    /// probes overtake it.
+    async fn deliver(&self, op: &'static str, object: &str) -> Result<(), Error> {
+        let send = || async {
+            let is_lost = self.state().pool_is_lost;
+            !is_lost || std::future::pending().await
+        };
+        let delivered = self.detector.unless_dropped(send(), Probing::Backoff, send).await;
+        delivered.map(drop).ok_or_else(|| error(op, object, Errno::ETIMEDOUT))
     }
 
     /// Returns the number of reads performed so far.
@@ -212,6 +239,7 @@ impl State {
 impl Objects for Memory {
     fn read<'a>(&'a self, object: &'a str, read: Read) -> Boxed<'a, Result<ReadReply, Error>> {
         Box::pin(async move {
+            while self.deliver("read", object).await.is_err() {}
             let act = self.state().before_reads.pop_front().flatten();
             if let Some(act) = act {
                 act(self);
@@ -232,6 +260,7 @@ impl Objects for Memory {
 
     fn write<'a>(&'a self, object: &'a str, write: Write) -> Boxed<'a, Result<(), Error>> {
         Box::pin(async move {
+            self.deliver("write", object).await?;
             let mut state = self.state();
             for (object, late) in std::mem::take(&mut state.late) {
                 // The delayed write may fail if another change came first. Ignore the result: the writer has already
@@ -254,6 +283,7 @@ impl Objects for Memory {
 
     fn watch<'a>(&'a self, object: &'a str, _: Duration) -> Boxed<'a, Result<Box<dyn ObjectWatch>, Error>> {
         Box::pin(async move {
+            self.deliver("watch", object).await?;
             let mut state = self.state();
             if !state.objects.contains_key(object) {
                 return Err(error("watch", object, Errno::ENOENT));
@@ -267,6 +297,7 @@ impl Objects for Memory {
 
     fn watchers<'a>(&'a self, object: &'a str) -> Boxed<'a, Result<Vec<String>, Error>> {
         Box::pin(async move {
+            while self.deliver("list_watchers", object).await.is_err() {}
             let mut state = self.state();
             if !state.objects.contains_key(object) {
                 return Err(error("list_watchers", object, Errno::ENOENT));
@@ -286,6 +317,7 @@ impl Objects for Memory {
         timeout: Duration,
     ) -> Boxed<'a, Result<NotifyReply, Error>> {
         Box::pin(async move {
+            self.deliver("notify", object).await?;
             let mut answers = Vec::new();
             {
                 let mut state = self.state();

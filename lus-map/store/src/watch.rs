@@ -345,7 +345,8 @@ impl Follower {
     async fn resync(&mut self) {
         let watched = self.rewatch().await;
         let read = self.refresh().await;
-        self.report(watched.and(read));
+        // A lost map also fails the watch, but only the error of the read says that it is lost.
+        self.report(read.and(watched));
     }
 
     async fn rewatch(&mut self) -> Result<(), StoreError> {

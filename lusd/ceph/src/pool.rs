@@ -13,9 +13,10 @@ use lusd_ceph_sys as sys;
 use crate::{
     ClientAddr, Cluster, Errno, Error, ReadOp, ReadReply, Result, Snapshot, WriteOp, aio,
     cluster::nul_separated,
+    dropped::Probing,
     error::{blocking, check, cstring, name_cstring},
     pool_limit::blocking_in,
-    raw_operation::{RawRead, RawWrite},
+    request::{Access, READ, WRITE},
 };
 
 /// Number of omap pairs requested at a time. An OSD returns no more than this (`osd_max_omap_entries_per_request`).
@@ -138,75 +139,44 @@ impl Pool {
     ///
     /// # Errors
     /// The error of a failed step (see [`WriteOp`]), or any RADOS error. [`Errno::ETIMEDOUT`] means that the outcome is
-    /// unknown.
+    /// unknown. It is also returned for a write that an OSD has dropped.
     pub async fn write(&self, oid: &str, op: WriteOp) -> Result<u64> {
-        let _pending = crate::pending::Pending::begin("rados_write_op_operate");
-        let receiver = self.start_write(oid, op)?;
-        let done = receiver.await.map_err(|_| Error::Shutdown { op: "rados_write_op_operate" })?;
+        let _pending = crate::pending::Pending::begin(WRITE);
+        let request = self.start_write(oid, &op)?;
+        let done = self.await_once(WRITE, oid, (Access::Write, Probing::Backoff), request).await?;
         self.inner.cluster.inner.count_reply(done.rc);
-        check("rados_write_op_operate", oid, done.rc)?;
+        check(WRITE, oid, done.rc)?;
         Ok(done.version)
     }
 
-    fn start_write(
-        &self,
-        oid: &str,
-        op: WriteOp,
-    ) -> Result<tokio::sync::oneshot::Receiver<aio::Done<RawWrite>>> {
-        let raw = RawWrite::build(self.inner.clone(), oid, &op)?;
-        let (op, io, oid_ptr) = (raw.op, self.inner.io, raw.oid.as_ptr());
-        aio::start(raw, |completion| {
-            // SAFETY: the state keeps the operation, ioctx and name alive until completion. A null mtime means now.
-            unsafe { sys::rados_aio_write_op_operate(op, io, completion, oid_ptr, ptr::null_mut(), 0) }
-        })
-        .map_err(|rc| Error::Os {
-            op: "rados_write_op_operate",
-            object: oid.into(),
-            errno: Errno::from_raw(rc),
-        })
-    }
-
-    /// Runs a read operation.
+    /// Runs a read operation. Dropping the future cancels it.
     ///
     /// # Errors
     /// The error of a failed step (see [`ReadOp`]), such as ENOENT for a missing object; any RADOS error;
     /// [`Error::Malformed`] for keys that are not UTF-8.
     pub async fn read(&self, oid: &str, op: ReadOp) -> Result<ReadReply> {
-        self.read_with(oid, op, 0).await
+        self.read_with(oid, op, 0, Probing::Backoff).await
+    }
+
+    /// Stats an object to learn whether its OSD answers. If the OSD drops the request, that is noticed within seconds,
+    /// however long the request has waited.
+    ///
+    /// # Errors
+    /// As [`read`](Self::read).
+    pub async fn ping(&self, oid: &str) -> Result<()> {
+        self.read_with(oid, ReadOp::new().stat(), 0, Probing::Steady).await.map(drop)
     }
 
     /// Like [`read`](Self::read), but never overtakes this client's earlier writes, as it could during a recovery or a scrub.
     pub(crate) async fn read_after_writes(&self, oid: &str, op: ReadOp) -> Result<ReadReply> {
-        self.read_with(oid, op, sys::LIBRADOS_OPERATION_ORDER_READS_WRITES).await
+        self.read_with(oid, op, sys::LIBRADOS_OPERATION_ORDER_READS_WRITES, Probing::Backoff).await
     }
 
-    async fn read_with(&self, oid: &str, op: ReadOp, flags: std::ffi::c_int) -> Result<ReadReply> {
-        let _pending = crate::pending::Pending::begin("rados_read_op_operate");
-        let receiver = self.start_read(oid, op, flags)?;
-        let done = receiver.await.map_err(|_| Error::Shutdown { op: "rados_read_op_operate" })?;
+    async fn read_with(&self, oid: &str, op: ReadOp, flags: c_int, probing: Probing) -> Result<ReadReply> {
+        let done = self.read_until_answered(READ, oid, probing, || self.start_read(oid, &op, flags)).await?;
         self.inner.cluster.inner.count_reply(done.rc);
-        check("rados_read_op_operate", oid, done.rc)?;
+        check(READ, oid, done.rc)?;
         done.state.reply(oid, done.version)
-    }
-
-    fn start_read(
-        &self,
-        oid: &str,
-        op: ReadOp,
-        flags: std::ffi::c_int,
-    ) -> Result<tokio::sync::oneshot::Receiver<aio::Done<RawRead>>> {
-        let raw = RawRead::build(self.inner.clone(), oid, &op)?;
-        let (op, io, oid_ptr) = (raw.op, self.inner.io, raw.oid.as_ptr());
-        aio::start(raw, |completion| {
-            // SAFETY: the state keeps the operation, ioctx, name and heap-allocated result slots alive until
-            // completion.
-            unsafe { sys::rados_aio_read_op_operate(op, io, completion, oid_ptr, flags) }
-        })
-        .map_err(|rc| Error::Os {
-            op: "rados_read_op_operate",
-            object: oid.into(),
-            errno: Errno::from_raw(rc),
-        })
     }
 
     /// Completes once the writes in flight through this handle have, and the client's callback thread has run. Without
@@ -217,11 +187,11 @@ impl Pool {
     pub async fn flush(&self) -> Result<()> {
         const OP: &str = "rados_aio_flush_async";
         // SAFETY: the state keeps the ioctx alive until completion.
-        let started = aio::start(self.inner.clone(), |completion| unsafe {
+        let started = aio::start(self, self.inner.clone(), |completion| unsafe {
             sys::rados_aio_flush_async(self.inner.io, completion)
         });
         let rc = match started {
-            Ok(receiver) => receiver.await.map_err(|_| Error::Shutdown { op: OP })?.rc,
+            Ok(request) => request.await.ok_or(Error::Shutdown { op: OP })?.rc,
             Err(rc) => rc,
         };
         check(OP, self.name(), rc).map(drop)
@@ -284,18 +254,10 @@ impl Pool {
     pub async fn list_lockers(&self, oid: &str, name: &str) -> Result<Vec<Locker>> {
         let inner = self.inner.clone();
         let (c_oid, c_name) = (name_cstring("object name", oid)?, name_cstring("lock name", name)?);
-        blocking_in(inner.id, "rados_list_lockers", move || list_lockers(&inner, &c_oid, &c_name)).await
-    }
-
-    /// Lists the addresses of the clients that watch an object, in librados's format. An unresponsive client is listed
-    /// until its watch times out; a blocklisted client is removed immediately.
-    ///
-    /// # Errors
-    /// ENOENT for a missing object; any other error from librados.
-    pub async fn list_watchers(&self, oid: &str) -> Result<Vec<String>> {
-        let inner = self.inner.clone();
-        let c_oid = name_cstring("object name", oid)?;
-        blocking_in(inner.id, "list_watchers", move || list_watchers(&inner, &c_oid)).await
+        self.blocking_on("rados_list_lockers", oid, Access::Read, move || {
+            list_lockers(&inner, &c_oid, &c_name)
+        })
+        .await
     }
 
     /// Breaks a client's lock on an object. This does not fence the client, so blocklist its address first.
@@ -306,7 +268,7 @@ impl Pool {
         let inner = self.inner.clone();
         let (c_oid, c_name) = (name_cstring("object name", oid)?, name_cstring("lock name", name)?);
         let (c_client, c_cookie) = (name_cstring("client", client)?, cstring("cookie", cookie)?);
-        blocking_in(inner.id, "rados_break_lock", move || {
+        self.blocking_on("rados_break_lock", oid, Access::Write, move || {
             // SAFETY: the ioctx is live and the strings are NUL-terminated.
             let rc = unsafe {
                 sys::rados_break_lock(
@@ -360,19 +322,6 @@ fn list_objects(inner: &Inner, max: usize) -> Result<Vec<String>> {
     } else {
         check("rados_nobjects_list_next", &inner.name, rc).map(|_| names)
     }
-}
-
-fn list_watchers(inner: &Inner, oid: &CStr) -> Result<Vec<String>> {
-    let (mut addresses, mut len) = (ptr::null_mut(), 0);
-    // SAFETY: the ioctx is live, the name is NUL-terminated, and both out pointers are valid.
-    let rc = unsafe { sys::lus_list_watchers(inner.io, oid.as_ptr(), &mut addresses, &mut len) };
-    check("list_watchers", &oid.to_string_lossy(), rc)?;
-    // SAFETY: the call succeeded, so the buffer holds `len` bytes. It is freed below, after its last use.
-    let text = unsafe { std::slice::from_raw_parts(addresses.cast::<u8>(), len) };
-    let watchers = nul_separated(text).collect();
-    // SAFETY: the buffer came from `lus_list_watchers` and is freed once.
-    unsafe { sys::lus_buffer_free(addresses) };
-    Ok(watchers)
 }
 
 fn list_lockers(inner: &Inner, oid: &CStr, name: &CStr) -> Result<Vec<Locker>> {

@@ -8,7 +8,7 @@ use std::hash::Hash;
 use std::sync::{Arc, LazyLock};
 
 use parking_lot::Mutex;
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::error::blocking;
 use crate::{Error, Result};
@@ -58,8 +58,21 @@ pub(crate) async fn blocking_in<T: Send + 'static>(
     call: impl FnOnce() -> Result<T> + Send + 'static,
 ) -> Result<T> {
     let _pending = crate::pending::Pending::begin(op);
+    blocking_with(permit(pool, op).await?, op, call).await
+}
+
+/// Waits for a permit to make a blocking call in `pool`.
+pub(crate) async fn permit(pool: i64, op: &'static str) -> Result<OwnedSemaphorePermit> {
     // The semaphore is never closed.
-    let permit = SEMAPHORES.of(pool).acquire_owned().await.map_err(|_| Error::Shutdown { op })?;
+    SEMAPHORES.of(pool).acquire_owned().await.map_err(|_| Error::Shutdown { op })
+}
+
+/// Like [`blocking`], under a permit that the caller has acquired.
+pub(crate) async fn blocking_with<T: Send + 'static>(
+    permit: OwnedSemaphorePermit,
+    op: &'static str,
+    call: impl FnOnce() -> Result<T> + Send + 'static,
+) -> Result<T> {
     blocking(op, move || {
         // Hold the permit until the call returns, even if the future is dropped.
         let _permit = permit;

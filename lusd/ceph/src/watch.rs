@@ -12,19 +12,21 @@ use std::{
 
 use bytes::Bytes;
 use lusd_ceph_sys as sys;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::mpsc;
 
 use crate::{
     Errno, Error, Pool, Result, aio, cluster,
+    dropped::Probing,
     error::{check, name_cstring},
-    pool,
-    pool_limit::blocking_in,
-    reaper,
+    pool, reaper,
+    request::Access,
 };
 
 /// Capacity of a watch's event queue. When it is full, further notifies are acknowledged, dropped and reported as
 /// [`WatchEvent::Lost`].
 const EVENTS_MAX: usize = 64;
+/// How much later than its timeout an OSD may end a notify. The timeout is rounded up to seconds, and timers are late.
+const NOTIFY_ROUNDING: Duration = Duration::from_secs(2);
 /// Maximum payload size of a notify or acknowledgement. Each payload is copied into a single message.
 pub const NOTIFY_MAX_BYTES: usize = 1 << 20;
 
@@ -130,7 +132,8 @@ impl Watch {
     pub async fn close(mut self) -> Result<()> {
         let Some(registration) = self.registration.take() else { return Ok(()) };
         let shared = self.shared.clone();
-        blocking_in(shared.pool.id(), "rados_unwatch2", move || {
+        let (pool, oid) = (Pool { inner: shared.pool.clone() }, shared.oid.to_string_lossy().into_owned());
+        pool.blocking_on("rados_unwatch2", &oid, Access::Write, move || {
             let rc = registration.unregister();
             check("rados_unwatch2", &shared.oid.to_string_lossy(), rc).map(drop)
         })
@@ -392,10 +395,10 @@ impl Pool {
         timeout: Duration,
         handler: Option<Handler>,
     ) -> Result<Watch> {
-        let pool = self.inner.clone();
+        let (pool, object) = (self.inner.clone(), oid);
         let oid = name_cstring("object name", oid)?;
         let timeout_s = u32::try_from(timeout.as_secs()).unwrap_or(u32::MAX).max(1);
-        blocking_in(pool.id(), "rados_watch3", move || {
+        self.blocking_on("rados_watch3", object, Access::Write, move || {
             let (sender, events) = mpsc::channel(EVENTS_MAX);
             let shared = Arc::new(Shared { handler, pool, oid, events: sender, lost: AtomicU64::new(0) });
             let arg = Arc::into_raw(shared.clone());
@@ -439,8 +442,9 @@ impl Pool {
     ) -> Result<NotifyReply> {
         const OP: &str = "rados_aio_notify";
         let _pending = crate::pending::Pending::begin(OP);
-        let receiver = self.start_notify(oid, payload.into(), timeout)?;
-        let mut done = receiver.await.map_err(|_| Error::Shutdown { op: OP })?;
+        let request = self.start_notify(oid, payload.into(), timeout)?;
+        let held = timeout.saturating_add(NOTIFY_ROUNDING);
+        let mut done = self.await_once(OP, oid, (Access::Read, Probing::After(held)), request).await?;
         let bytes = done.state.reply.first_mut().map(RawReply::take).unwrap_or_default();
         if done.rc != -libc::ETIMEDOUT {
             check(OP, oid, done.rc)?;
@@ -458,7 +462,7 @@ impl Pool {
         oid: &str,
         payload: Bytes,
         timeout: Duration,
-    ) -> Result<oneshot::Receiver<aio::Done<NotifyState>>> {
+    ) -> Result<aio::Request<NotifyState>> {
         if payload.len() > NOTIFY_MAX_BYTES {
             return Err(Error::InvalidArgument { what: "notify payload" });
         }
@@ -474,7 +478,7 @@ impl Pool {
         let (io, c_oid) = (self.inner.raw(), state.oid.as_ptr());
         let (data, len) = (state.payload.as_ptr(), state.payload.len() as c_int);
         let reply = state.reply.as_mut_ptr();
-        aio::start(state, |completion| {
+        aio::start(self, state, |completion| {
             // SAFETY: the state keeps the ioctx, name, payload and reply slot at stable heap addresses until
             // completion.
             unsafe {

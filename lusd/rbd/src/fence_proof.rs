@@ -25,8 +25,7 @@ pub struct LibradosProofs {
     slot: Slot,
 }
 
-/// Allows one operation on the stored verdicts at a time. librados keeps an operation whose caller has timed out, and
-/// blocks the control thread once the client has `objecter_inflight_ops` of them.
+/// Allows one operation on the stored verdicts at a time. librados keeps a write whose caller has timed out.
 #[derive(Default)]
 struct Slot(Arc<Mutex<()>>);
 

@@ -1,6 +1,7 @@
 //! Tests of the store on in-memory objects. They form one program, which is linked once.
 
 mod confirm;
+mod dropped;
 mod export;
 mod lease;
 mod logins;

@@ -45,13 +45,19 @@ pub const LIBRADOS_OPERATION_FULL_TRY: c_int = 64;
 
 // Defined in watchers.cc, because only the C++ API of librados can list watchers.
 unsafe extern "C" {
-    pub fn lus_list_watchers(
+    pub fn lus_watchers_create() -> *mut c_void;
+    pub fn lus_watchers_free(watchers: *mut c_void);
+    pub fn lus_aio_list_watchers(
         io: rados_ioctx_t,
         oid: *const c_char,
-        addresses: *mut *mut c_char,
+        completion: rados_completion_t,
+        watchers: *mut c_void,
+    ) -> c_int;
+    pub fn lus_watchers_addresses(
+        watchers: *mut c_void,
+        addresses: *mut *const c_char,
         len: *mut size_t,
     ) -> c_int;
-    pub fn lus_buffer_free(buffer: *mut c_char);
 }
 
 #[link(name = "rados")]

@@ -13,7 +13,7 @@ use lus_map_store::Boxed;
 use lusd_block::backend::Backend;
 use lusd_ceph::{
     BlocklistEntry, Chain, Cluster, ClusterOptions, Error, Features, Image, ImageOptions, ImageUpdates,
-    Locker, MirrorState, OpenMode, OwnerNote, OwnerNotes, Pool, ReadOp,
+    Locker, MirrorState, OpenMode, OwnerNote, OwnerNotes, Pool,
 };
 use lusd_common::health::HealthChecks;
 use lusd_rbd::RbdBackend;
@@ -149,8 +149,7 @@ impl RadosClient for CephClient {
     fn ping(&self, pool: &str) -> Boxed<'static, PingReply> {
         let (cluster, pool) = (self.cluster.clone(), pool.to_owned());
         Box::pin(async move {
-            let stat =
-                async { cluster.pool(&pool, None).await?.read(MAP_OBJECT, ReadOp::new().stat()).await };
+            let stat = async { cluster.pool(&pool, None).await?.ping(MAP_OBJECT).await };
             if stat.await.is_err_and(|error| error.is_fenced()) {
                 PingReply::Fenced
             } else {
