@@ -6,7 +6,8 @@
 use std::collections::BTreeSet;
 
 use super::{Change, Draft, Refusal};
-use crate::increment::{CHANGES_MAX, Origin};
+use crate::command;
+use crate::increment::{CHANGES_MAX, ORIGIN_TEXT_BYTES_MAX, Origin};
 use crate::logins::Logins;
 use crate::map::LusMap;
 use crate::model::key::LunKey;
@@ -48,6 +49,32 @@ pub fn conflicts<'a>(map: &'a LusMap, before: &LusMap, logins: &Logins) -> Vec<&
     map.all_luns().filter(|mapping| keys.contains(&mapping.key())).collect()
 }
 
+/// The command that makes the mapping `lun` of `map` again.
+pub fn map_command(map: &LusMap, lun: &LunMapping) -> String {
+    let to = match (&lun.group, &lun.host) {
+        (Some(group), _) => command!(" --group {}", group),
+        (None, Some(host)) => command!(" --host {}", host),
+        (None, None) => String::new(),
+    };
+    command!("lus lun map {} {} --lun {}", lun.target, map.lu_name(&lun.lu), lun.lun)
+        + &to
+        + if lun.read_only { " --read-only" } else { "" }
+}
+
+/// The event for unmapped `conflicts` of one LUN number. It has only whole commands, because a command that was cut short
+/// could map a disk to more hosts.
+fn describe_conflicts(map: &LusMap, conflicts: &[&LunMapping]) -> String {
+    let mut text =
+        "restore: unmapped a LUN that hosts know as a different disk; when they have logged out".to_owned();
+    let mut separator = ": ";
+    for command in conflicts.iter().map(|lun| map_command(map, lun)).collect::<BTreeSet<_>>() {
+        if text.len() + separator.len() + command.len() <= ORIGIN_TEXT_BYTES_MAX {
+            text.extend([std::mem::replace(&mut separator, " && "), &command]);
+        }
+    }
+    text
+}
+
 /// Removes the [`conflicts`] from the restored `map`, and reserves (quarantines) the LUN numbers that hosts have cached
 /// from `before`, the replaced map. Each call changes a limited number of keys; repeat until the result is
 /// `Change::Already`.
@@ -64,17 +91,16 @@ pub fn protect_luns(
     let conflicts = conflicts(map, before, logins);
     // Remove a host group's LUN from all members in a single map change.
     if let Some(first) = conflicts.first() {
-        for new in conflicts.iter().filter(|new| new.target == first.target && new.lun == first.lun) {
+        let of_number = conflicts.iter().filter(|new| new.target == first.target && new.lun == first.lun);
+        let of_number = Vec::from_iter(of_number.copied());
+        for new in &of_number {
             draft.purge_lun(new.key());
             if let Some(group) = new.group.as_ref().and_then(|name| map.group(&new.target, name)) {
                 let luns = group.luns.iter().filter(|it| it.lun != new.lun).copied().collect();
                 draft.put(&HostGroup { luns, ..group.clone() });
             }
         }
-        let why = format!(
-            "restore: hosts still have a different disk as LUN {} of target {}",
-            first.lun, first.target
-        );
+        let why = describe_conflicts(map, &of_number);
         return draft.finish(why.clone(), why);
     }
     for old in

@@ -363,7 +363,7 @@ async fn unmap_conflicting_luns(
 ) -> Result<(LusMap, Vec<String>)> {
     let logins = waiting("the login records", session.login_store().read_for_restore(before)).await?;
     let conflicts = conflicts(&map, before, &logins);
-    let mut notes = Vec::from_iter(conflicts.into_iter().filter_map(|lun| losses::unmapped_lun(&map, lun)));
+    let mut notes = Vec::from_iter(conflicts.into_iter().map(|lun| losses::unmapped_lun(&map, lun)));
     notes.sort();
     notes.dedup();
     let state = |lu: &Lu| (lu.backend.clone(), lu.released, lu.trashed.is_some());

@@ -89,6 +89,9 @@ async fn lun_is_unmapped_if_the_login_record_is_missing_or_younger_than_a_daemon
         mark(&survivor, &store, marked).await;
         assert!(matches!(survivor.protect(&store).await, Protection::Done));
         assert!(!is_mapped(&store).await, "{marked:?}");
+        let history = store.increments(Epoch(0), store.latest().await.unwrap().epoch()).await.unwrap();
+        let remedy = format!("logged out: lus lun map {TARGET} null:restored --lun 0");
+        assert!(history.iter().any(|increment| increment.why.ends_with(&remedy)));
     }
 }
 

@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use lus_map::change::restore::map_command;
 use lus_map::snapshot_set::SNAPSHOTS_OBJECT;
-use lus_map::{Lu, LunMapping, LusMap, command};
+use lus_map::{LunMapping, LusMap};
 use lus_map_store::Read;
 use tokio::time::{sleep, timeout};
 
@@ -19,25 +20,16 @@ const CHECK_POLL: Duration = Duration::from_millis(250);
 /// The effect of a restore on another cluster.
 pub(super) const NO_RESERVATIONS: &str = "a backup has no reservations, so a fenced host can write to a shared disk again; keep \
                                           such a host away until its cluster has registered and fenced it again";
-const UNCHECKED: &str = "no daemon has checked the restored LUNs yet. A daemon that has kept running unmaps each LUN that led \
-                         to another disk before the loss. If none has, a host can write to another disk: before a daemon \
-                         starts, log out each host whose LUNs have changed since the backup";
+const UNCHECKED: &str = "no daemon has checked the restored LUNs yet. If none has kept running, a host can write to another \
+                         disk: before a daemon starts, log out each host whose LUNs have changed since the backup. A daemon \
+                         that has kept running unmaps those LUNs; once it serves again, list them with: lus events --kind config";
 
 /// Describes a LUN of `restored` that stays unmapped, with the command that maps it.
-pub(super) fn unmapped_lun(restored: &LusMap, lun: &LunMapping) -> Option<String> {
-    let name = restored.lu(&lun.lu).map(Lu::name)?;
-    let to = match (&lun.group, &lun.host) {
-        (Some(group), _) => command!(" --group {}", group),
-        (None, Some(host)) => command!(" --host {}", host),
-        (None, None) => String::new(),
-    };
-    let again = command!("lus lun map {} {} --lun {}", lun.target, name, lun.lun)
-        + &to
-        + if lun.read_only { " --read-only" } else { "" };
-    Some(format!(
-        "{name} is not mapped, because hosts that are logged in know another disk as LUN {}; when they have logged out: {again}",
-        lun.lun
-    ))
+pub(super) fn unmapped_lun(restored: &LusMap, lun: &LunMapping) -> String {
+    let (name, number, again) = (restored.lu_name(&lun.lu), lun.lun, map_command(restored, lun));
+    format!(
+        "{name} is not mapped, because hosts that are logged in know another disk as LUN {number}; when they have logged out: {again}"
+    )
 }
 
 /// Describes the state that the pool has lost with the map, and that `backup` lacks. Call this before the daemons get the
@@ -94,7 +86,7 @@ pub(super) async fn await_checked_luns(
     let Ok(latest) = timeout(CHECK_TIMEOUT, checked).await else { return vec![UNCHECKED.to_owned()] };
     let kept: BTreeSet<_> = latest.all_luns().map(LunMapping::key).collect();
     let unmapped = restored.all_luns().filter(|lun| !kept.contains(&lun.key()));
-    let mut notes = Vec::from_iter(unmapped.filter_map(|lun| unmapped_lun(restored, lun)));
+    let mut notes = Vec::from_iter(unmapped.map(|lun| unmapped_lun(restored, lun)));
     notes.sort();
     notes.dedup();
     notes
