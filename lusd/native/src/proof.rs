@@ -5,7 +5,8 @@
 //!                                                                               └──► stored verdicts of all daemons
 //! ```
 //!
-//! No read waits for a proof, and the proof has its own task and connections.
+//! No read is native before the stored verdict has been read. No read waits for that or for a proof, and the proof has its
+//! own task and connections.
 
 mod probe;
 mod release;
@@ -162,7 +163,7 @@ impl Service {
             let (is_requested, mut results) = (!requests.is_empty(), Vec::new());
             for release in self.proofs.all() {
                 let loaded = synchronize(&backend, &release).await;
-                if !is_requested && !release.is_due() {
+                if !is_requested && !release.is_due(self.paths()) {
                     continue;
                 }
                 let outcome = match loaded {

@@ -71,7 +71,9 @@ pub enum Unsupported {
     #[error("the PG's pg_temp entry does not have the pool's size")]
     PgTemp,
     /// The rule is missing, is not for pools of this type and size, or has an MSR or unknown step.
-    #[error("the pool's CRUSH rule is missing or unsupported")]
+    #[error(
+        "the pool's CRUSH rule is an MSR rule, as with crush-osds-per-failure-domain, or is otherwise unsupported"
+    )]
     Rule,
     /// The rule can reach a bucket that is missing, malformed, or neither straw nor straw2.
     #[error("the pool's CRUSH rule reaches an unsupported bucket")]

@@ -27,6 +27,8 @@ const SLOW_RETRY: Duration = Duration::from_secs(24 * 3600);
 const UNPROVEN: u8 = 0;
 const PASSED: u8 = 1;
 const FAILED: u8 = 2;
+/// The stored verdict has not been read yet. It may be a failure, so even a known release is not admitted.
+const UNLOADED: u8 = 3;
 
 /// The state or the result of a proof, for the admin socket.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -80,7 +82,7 @@ impl Release {
     pub(super) fn new(features: u64, target: Target, wake: Arc<Notify>) -> Self {
         let state =
             State { verdict: None, unstored: None, target, is_due: false, refused_at: None, retries: None };
-        Self { features, verdict: AtomicU8::new(UNPROVEN), state: Mutex::new(state), wake }
+        Self { features, verdict: AtomicU8::new(UNLOADED), state: Mutex::new(state), wake }
     }
 
     /// Whether these OSDs get native reads. A failed proof overrides the list of known releases.
@@ -88,6 +90,11 @@ impl Release {
     pub(crate) fn admits(&self, paths: Paths) -> bool {
         let verdict = self.verdict.load(Relaxed);
         verdict == PASSED || (verdict == UNPROVEN && is_accepted_release(self.features, paths.ceph_21))
+    }
+
+    /// Whether this daemon knows if a verdict is stored.
+    pub(crate) fn is_loaded(&self) -> bool {
+        self.verdict.load(Relaxed) != UNLOADED
     }
 
     /// Records a read that was not admitted, and asks for a proof with its object if one is due. Never waits for a lock.
@@ -112,8 +119,11 @@ impl Release {
         self.state.lock().target.clone()
     }
 
-    pub(super) fn is_due(&self) -> bool {
-        self.state.lock().is_due
+    /// Whether a read has asked for a proof that is still needed. A known release needs none once it is loaded.
+    pub(super) fn is_due(&self, paths: Paths) -> bool {
+        let mut state = self.state.lock();
+        state.is_due &= !self.admits(paths);
+        state.is_due
     }
 
     /// Returns the verdict if it has yet to be stored, and whether it replaces the stored one.
@@ -126,8 +136,14 @@ impl Release {
     pub(super) fn adopt(&self, stored: Option<Verdict>) {
         let mut state = self.state.lock();
         state.unstored = None;
-        if state.verdict != stored {
+        if stored.is_none() && self.verdict.load(Relaxed) == FAILED {
+            // Only a pass ends a failure. The stored one was lost, as with its pool, so store it again.
+            state.unstored = Some(false);
+        } else if state.verdict != stored {
             self.set_verdict(&mut state, stored);
+        } else if !self.is_loaded() {
+            self.verdict.store(UNPROVEN, Relaxed);
+            state.retries = None;
         }
     }
 
@@ -206,6 +222,13 @@ impl Release {
             (Some(Verdict { has_passed: false, detail }), _) => {
                 (true, format!("The fence proof failed: {detail}."))
             }
+            (None, Some(Retries { error, count, .. })) if !self.is_loaded() => (
+                *count >= INCONCLUSIVE_BEFORE_WARNING,
+                format!(
+                    "A failure of the fence proof may be stored in the map's pool, but the daemon {error}."
+                ),
+            ),
+            (None, None) if !self.is_loaded() => return None,
             (None, Some(Retries { error, count, blocklistings, .. })) => (
                 *count >= INCONCLUSIVE_BEFORE_WARNING || *blocklistings >= BLOCKLISTINGS_MAX,
                 format!(

@@ -102,6 +102,7 @@ fn unknown_release_needs_a_pass_and_a_failure_stops_any_release() {
     let ceph_21 = Paths { ceph_21: true, ..Paths::default() };
     let admitted = |features, paths| {
         let release = read(&Service::new(true, 1, 1, 100), features);
+        assert!(!release.admits(paths), "the stored verdict is unknown");
         [None, Some(verdict(true)), Some(verdict(false))].map(|stored| {
             release.adopt(stored);
             release.admits(paths)
@@ -133,6 +134,35 @@ async fn stored_verdict_saves_the_proof_counts_only_for_its_features_and_is_foll
 }
 
 #[tokio::test(start_paused = true)]
+async fn known_release_is_not_admitted_until_its_stored_verdict_has_been_read() {
+    for stored in [None, Some(verdict(false))] {
+        let (service, fake) = start();
+        fake.stored.lock().extend(stored.clone().map(|verdict| (SUPPORTED, verdict)));
+        fake.is_store_hung.store(true, Relaxed);
+        for _ in 0..200 {
+            assert!(!read_for(1, &service, SUPPORTED).await);
+        }
+        assert!(service.proof_obstacle().is_some_and(|it| it.is_fault && it.text.contains("cannot access")));
+        fake.is_store_hung.store(false, Relaxed);
+        assert_eq!(read_for(71, &service, SUPPORTED).await, stored.is_none());
+        assert_eq!(service.proof_obstacle().is_none(), stored.is_none());
+        assert_eq!(fake.connects.load(Relaxed), 0);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn failure_outlasts_the_loss_of_the_stored_verdicts() {
+    let (service, fake) = start();
+    fake.stored.lock().insert(SUPPORTED, verdict(false));
+    assert!(!read_for(1, &service, SUPPORTED).await);
+    fake.stored.lock().clear();
+    for _ in 0..125 {
+        assert!(!read_for(1, &service, SUPPORTED).await);
+    }
+    assert_eq!(fake.stored.lock()[&SUPPORTED], verdict(false));
+}
+
+#[tokio::test(start_paused = true)]
 async fn hung_monitors_are_retried_with_a_backoff_and_reported_while_hosts_read() {
     let (service, fake) = start();
     assert!(!read_for(50, &service, CEPH_21).await);
@@ -140,7 +170,7 @@ async fn hung_monitors_are_retried_with_a_backoff_and_reported_while_hosts_read(
     assert!(!read_for(3600, &service, CEPH_21).await);
     assert!((10..20).contains(&fake.connects.load(Relaxed)));
     assert!(service.proof_obstacle().is_some_and(|it| it.is_fault));
-    assert!(read_for(0, &service, SUPPORTED).await);
+    assert!(read_for(50, &service, SUPPORTED).await);
     tokio::time::sleep(Duration::from_secs(301)).await;
     assert!(service.proof_obstacle().is_none());
 }
@@ -161,10 +191,11 @@ async fn verdict_outlasts_a_hung_store_and_an_inconclusive_repetition() {
 #[tokio::test(start_paused = true)]
 async fn inconclusive_proofs_blocklist_three_clients_and_then_one_a_day() {
     let service = Service::new(true, 1, 1, 100);
+    read(&service, CEPH_21).adopt(None);
     let mut runs = 0;
     for _ in 0..60 * 60 {
         let release = read(&service, CEPH_21);
-        if release.is_due() {
+        if release.is_due(service.paths()) {
             runs += 1;
             let outcome = Inconclusive { error: String::new(), has_blocklisted: true };
             release.finish(Err(outcome), false, clock::now());

@@ -173,7 +173,7 @@ impl Connection {
         let release = release.as_ref().ok_or(Reason::NotConnected)?;
         if !release.admits(service.paths()) {
             release.note_refusal(read, self.last_used);
-            return Err(Reason::OsdUnsupported);
+            return Err(if release.is_loaded() { Reason::OsdUnsupported } else { Reason::NotConnected });
         }
         self.suspensions.admit(op.pg, self.last_used)?;
         // An erasure-coded pool sends the holes in any case.
