@@ -7,6 +7,7 @@ use lus_map::change::lu;
 use lus_map::change::operation::{Begin, begin};
 use lus_map::operation::{Observed, Operation};
 use lus_map::record::HANDOVER_TIMEOUT;
+use lus_map::{ImageSpec, Migration};
 use lusd_ceph::{Maintenance, OwnerNote};
 use lusd_scsi::AccessState;
 use tokio::time::{sleep, timeout};
@@ -274,6 +275,65 @@ async fn client_whose_eviction_may_have_expired_while_no_daemon_ran_is_fenced() 
         );
         assert_eq!(world.map().fenced_at(&locker.parse().unwrap()).is_some(), is_fenced, "{outage} s");
     }
+}
+
+#[tokio::test(flavor = "local", start_paused = true)]
+async fn orderly_stop_during_a_request_for_the_lock_fences_nobody_later() {
+    for (is_cooperative, delay_ms) in [(true, 0), (true, 10), (false, 500)] {
+        let handover = Handover::start_in_flatten().await;
+        let world = &handover.world;
+        world.rados.state().images[0].cooperative = is_cooperative.then(|| handover.locker.clone());
+        while is_cooperative && handover.has_lock() {
+            sleep(Duration::from_millis(1)).await;
+        }
+        sleep(Duration::from_millis(delay_ms)).await;
+        for daemon in world.nodes().iter().filter_map(|node| node.daemon()) {
+            daemon.terminate.notify_one();
+        }
+        sleep(30 * SECOND).await;
+        assert!(world.nodes().iter().all(|node| node.process().is_none_or(|process| process.is_dead())));
+        // The flatten ends, and its client closes the image.
+        world.rados.state().images[0].lock = None;
+        sleep(600 * SECOND).await;
+        world.launch(&handover.owner.node, None);
+        sleep(20 * SECOND).await;
+        assert!(handover.owner.node.daemon().is_some_and(|daemon| daemon.serves(0)));
+        assert!(!handover.is_fenced(), "cooperative: {is_cooperative}, stopped after {delay_ms} ms");
+    }
+}
+
+#[tokio::test(flavor = "local", start_paused = true)]
+async fn note_of_a_crashed_daemon_does_not_fence_a_client_that_keeps_the_lock_for_long() {
+    let handover = Handover::start(None).await;
+    let almost_expired = handover.world.sim.timestamp().0 - 580_000_000;
+    let note = (OwnerNote::Releasing, format!("{} {almost_expired}", handover.locker));
+    handover.world.rados.state().images[0].notes.0.push(note);
+    sleep(40 * SECOND).await;
+    handover.unlock();
+    handover.assert_served_after(6 * SECOND).await;
+    assert!(!handover.is_fenced());
+}
+
+#[tokio::test(flavor = "local", start_paused = true)]
+async fn hosts_wait_for_a_client_that_has_locked_the_new_image_of_a_migration() {
+    let handover = Handover::start(None).await;
+    let world = &handover.world;
+    let migration = Migration {
+        to: ImageSpec::new("ssd", "", "new").unwrap(),
+        data_pool: None,
+        held: None,
+        from: ImageSpec::new("rbd", "", "old").unwrap(),
+        from_id: "old".to_owned(),
+        from_pool_id: None,
+        by: world.external_client().addr.parse().unwrap(),
+        abort: None,
+    };
+    let seen = world.map().lu(&lu_id(0)).cloned().expect("the LU");
+    assert!(world.administer(|map, origin| lu::migrate(map, origin, &seen, &migration, false)).await);
+    sleep(10 * SECOND).await;
+    world.rados.state().images[0].notes.0.clear();
+    sleep(20 * SECOND).await;
+    assert_eq!(handover.access().await, AccessState::Transitioning);
 }
 
 #[tokio::test(flavor = "local", start_paused = true)]

@@ -207,6 +207,8 @@ struct Attempt<'a> {
     /// A takeover fences every running `lus lu flatten` of the LU, to make it restart. True if there is only one, and
     /// it was already fenced because it held the exclusive lock.
     has_fenced_flatten: bool,
+    /// The client outside LUS that this attempt has asked for the lock.
+    asked: Option<ClientAddr>,
 }
 
 /// Runs one attempt to acquire `lu` through `client`, and cancels the attempt if `wanted` no longer places the LU here.
@@ -244,6 +246,7 @@ pub(super) async fn run(
         waiters,
         begun,
         has_fenced_flatten: false,
+        asked: None,
     };
     if let Some(Opened { image, facts }) = early {
         (attempt.image, attempt.facts.image) = (Some(image), Some(facts));
@@ -403,12 +406,7 @@ impl Attempt<'_> {
         self.fence_flattens().await?;
         // librbd loads the object map and replays the journal with the header that it knows.
         self.image()?.refresh().await?;
-        match self.image()?.lock_acquire().await {
-            Ok(()) => self.facts.acquired = true,
-            Err(error) if error.errno() == Errno::EROFS => return Err(AcquireError::LockTaken),
-            Err(error) => return Err(error.into()),
-        }
-        Ok(())
+        self.lock_acquire().await
     }
 
     /// Checks that this daemon has the lock, and that librbd knows the header as the last holder has left it.

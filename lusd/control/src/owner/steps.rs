@@ -15,8 +15,9 @@
 //! * A previous holder that is alive gets time to release the LU; see [`lus_map::record::handover`]. That time starts
 //!   once the image is open here, without the lock, so a daemon that cannot open the image never takes the LU away.
 //! * A lock is only broken if its holder is fenced permanently. A client that does not belong to LUS is asked for the
-//!   lock only if it has taken it to continue an owner's work. It is never fenced, unless it agrees and then stops
-//!   responding: librbd then blocklists it and breaks its lock.
+//!   lock only if it has taken it to continue an owner's work. But `rbd_lock_acquire` asks any client that takes
+//!   the lock after the holders were listed. If a client agrees and then stops responding, librbd blocklists it and
+//!   breaks its lock. Otherwise such a client is fenced only if a crash has left that outcome unknown for ten minutes.
 //! * The LU is only served if the lock was acquired under this record, librbd confirms that we own it, and librbd knows
 //!   the current header. Another client may have changed that (size, snapshots) without a notification.
 
@@ -56,7 +57,7 @@ pub enum LockerStatus {
     /// The lock holder belongs to another daemon that has given up the LU, or to a short `lus` command. It is expected
     /// to release the lock shortly.
     Leaving,
-    /// A client that does not belong to LUS. Never fenced.
+    /// A client that does not belong to LUS, and is left alone.
     Foreign,
     /// A client that does not belong to LUS, and took the lock to continue an owner's work. It is asked for the lock.
     Interposed,

@@ -27,7 +27,7 @@ impl Attempt<'_> {
     pub(super) async fn classify_foreign(&self, addr: &ClientAddr) -> Result<LockerStatus, AcquireError> {
         let notes = self.image()?.header().notes().await?;
         let locker = self.facts.lockers.as_ref().and_then(|lockers| lockers.first());
-        Ok(if self.extend_eviction(&notes).await?.as_ref() == Some(addr) {
+        Ok(if self.settle_request(&notes).await?.as_ref() == Some(addr) {
             LockerStatus::Fenced
         } else if locker.is_some_and(|locker| notes.is_requester(&locker.client)) {
             LockerStatus::Interposed
@@ -37,10 +37,11 @@ impl Attempt<'_> {
     }
 
     /// Returns the failure of an attempt that a client outside LUS blocks. No host can depend on an LU that was never
-    /// served, and a wait would only hang its scan.
+    /// served, and a wait would only hang its scan. The new image of a migration has no notes yet.
     pub(super) async fn blocked_by(&self, obstacle: Obstacle) -> Result<AcquireError, AcquireError> {
         let notes = self.image()?.header().notes().await?;
-        Ok(if self.was_served(&notes) { AcquireError::Contended(obstacle) } else { obstacle.into() })
+        let hosts_wait = self.was_served(&notes) || self.lu.migration.is_some();
+        Ok(if hosts_wait { AcquireError::Contended(obstacle) } else { obstacle.into() })
     }
 
     fn was_served(&self, notes: &OwnerNotes) -> bool {
@@ -50,12 +51,7 @@ impl Attempt<'_> {
     /// Brings the notes up to date for an LU that is about to be served.
     pub(super) async fn update_notes(&self, notes: &OwnerNotes) -> Result<(), AcquireError> {
         let header = self.image()?.header();
-        if let Some(note) = notes.get(OwnerNote::Releasing) {
-            // The map learns of a fence in the background, so the note of an evicted client stays for the next owner.
-            if self.extend_eviction(notes).await?.is_none() {
-                tolerate_full_pool(header.remove_note(OwnerNote::Releasing, note).await)?;
-            }
-        }
+        self.settle_request(notes).await?;
         if !self.was_served(notes) {
             tolerate_full_pool(header.set_note(OwnerNote::ServedAs, &self.lu.id.to_string()).await)?;
         }
@@ -65,12 +61,8 @@ impl Attempt<'_> {
     /// Asks a client outside LUS for the lock.
     pub(super) async fn request_lock(&mut self, locker: LockHolder) -> Result<(), AcquireError> {
         self.admission = Admission::default();
-        let header = self.image()?.header();
-        if let Some(addr) = &locker.addr {
-            let note = format!("{addr} {}", self.shared.store.origin().when.0);
-            tolerate_full_pool(header.set_note(OwnerNote::Releasing, &note).await)?;
-        }
-        if header.request_lock().await? {
+        self.asked.clone_from(&locker.addr);
+        if self.image()?.header().request_lock().await? {
             info!(client = %locker.client, "a client outside LUS has agreed to release the exclusive lock");
             self.facts.note_standing(LockerStatus::Releasing);
         } else if !self.await_unlock(&locker, FOREIGN_POLL).await? {
@@ -79,14 +71,44 @@ impl Attempt<'_> {
         Ok(())
     }
 
+    /// Calls `rbd_lock_acquire`, which may evict the client that this attempt has asked for the lock. The note that names
+    /// that client is set and removed within this step, which a move or an orderly stop does not cancel.
+    pub(super) async fn lock_acquire(&mut self) -> Result<(), AcquireError> {
+        let header = self.image()?.header();
+        if let Some(addr) = &self.asked {
+            let note = format!("{addr} {}", self.shared.store.origin().when.0);
+            tolerate_full_pool(header.set_note(OwnerNote::Releasing, &note).await)?;
+        }
+        match self.image()?.lock_acquire().await {
+            Ok(()) => self.facts.acquired = true,
+            Err(error) if error.errno() == Errno::EROFS => {}
+            Err(error) => return Err(error.into()),
+        }
+        if self.asked.is_some() {
+            self.settle_request(&header.notes().await?).await?;
+        }
+        if self.facts.acquired { Ok(()) } else { Err(AcquireError::LockTaken) }
+    }
+
+    /// Extends the eviction of the client that the note [`OwnerNote::Releasing`] names, and returns that client. Removes the
+    /// note if there is nothing to extend. The map learns of a fence in the background, so otherwise the note stays.
+    async fn settle_request(&self, notes: &OwnerNotes) -> Result<Option<ClientAddr>, AcquireError> {
+        let Some(note) = notes.get(OwnerNote::Releasing) else { return Ok(None) };
+        let evicted = self.extend_eviction(note).await?;
+        if evicted.is_none() {
+            tolerate_full_pool(self.image()?.header().remove_note(OwnerNote::Releasing, note).await)?;
+        }
+        Ok(evicted)
+    }
+
     /// If a client agrees to release the lock and then stops responding, librbd blocklists it for only an hour. Records
     /// that fence in the map, so that the leader renews it, even if the daemon that evicted the client has crashed. Returns
     /// the client, unless the map had its fence already.
     ///
     /// If no daemon has looked for a long time, that entry may have expired. A client that does not watch the image any more
     /// is then fenced, because it may only be frozen.
-    async fn extend_eviction(&self, notes: &OwnerNotes) -> Result<Option<ClientAddr>, AcquireError> {
-        let asked = notes.get(OwnerNote::Releasing).and_then(parse_releasing);
+    async fn extend_eviction(&self, note: &str) -> Result<Option<ClientAddr>, AcquireError> {
+        let asked = parse_releasing(note);
         let Some((addr, since)) =
             asked.filter(|(addr, _)| self.shared.maps.borrow().fenced_at(addr).is_none())
         else {
