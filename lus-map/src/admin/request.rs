@@ -135,6 +135,8 @@ pub enum SnapshotStep {
 pub const BEING_READ: &str = "waiting for a reader: ";
 /// Begins that reason if the snapshot must stay for rbd-mirror. An older leader takes it for [`BEING_READ`].
 pub const BEING_MIRRORED: &str = "waiting for a reader: the disk is mirrored";
+/// The reason in [`MemberOutcome::Failed`] if a snapshot would be half erased.
+pub const BEING_ERASED: &str = "a host has not finished erasing the disk; wait for its SANITIZE or FORMAT UNIT, or repeat one that has failed";
 
 /// The outcome of a [`SnapshotStep`] for one member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -11,6 +11,7 @@
 //! that was allowed. A partly erased LU therefore never appears erased, and an erase is never resumed automatically.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -106,7 +107,27 @@ pub fn begin(unit: &Unit, kind: EraseKind) -> Result<Option<Operation>, CheckCon
         (EraseKind::ExitFailureMode | EraseKind::Sanitize { .. }, _) => Operation::Sanitizing(0),
         (EraseKind::Format, _) => Operation::Formatting(0),
     };
-    unit.scsi.begin_operation(operation).map(|()| Some(before))
+    unit.scsi.begin_operation(operation)?;
+    unit.erases.fetch_add(1, SeqCst);
+    Ok(Some(before))
+}
+
+/// Shows whether the LU stays free of erases, as a snapshot requires. A short erase can begin and end within a snapshot.
+pub struct EraseWatch<'a> {
+    unit: &'a Unit,
+    erases: u64,
+}
+
+impl<'a> EraseWatch<'a> {
+    /// Returns `None` if an erase is running or has failed.
+    pub fn start(unit: &'a Unit) -> Option<Self> {
+        Some(Self { unit, erases: unit.erases.load(SeqCst) }).filter(Self::is_undisturbed)
+    }
+
+    /// Returns whether no erase has begun since the start.
+    pub fn is_undisturbed(&self) -> bool {
+        self.unit.scsi.operation() == Operation::None && self.unit.erases.load(SeqCst) == self.erases
+    }
 }
 
 /// Returns the LU's state after an erase of `kind` has ended, or `None` if the LU's next owner determines the state. If

@@ -70,6 +70,8 @@ pub struct Unit {
     /// even if the LU had already stopped admitting I/O.
     lost_epoch: AtomicU64,
     lost: Notify,
+    /// Number of erases that this daemon has begun.
+    pub(crate) erases: AtomicU64,
     size_refresh: SizeRefresh,
 }
 
@@ -112,6 +114,7 @@ impl Unit {
             is_out_of_service: AtomicBool::new(false),
             tas_at_abort: AtomicBool::new(true),
             lost_epoch: AtomicU64::new(0),
+            erases: AtomicU64::new(0),
             lost: Notify::new(),
             size_refresh: SizeRefresh::default(),
         })

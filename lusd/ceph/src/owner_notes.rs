@@ -9,19 +9,22 @@ use crate::{Errno, Image, Maintenance, Pool, ReadOp, Result, WriteOp};
 pub enum OwnerNote {
     /// The ID of the LU as which the image has been served.
     ServedAs,
-    /// The address of a client outside LUS that has agreed to release the lock, and that librbd may therefore evict.
+    /// The address of a client outside LUS that was asked for the lock, and that librbd may therefore evict.
     /// A space and the time of the request follow, in microseconds since the Unix epoch.
     Releasing,
     /// Present while the object map is being repaired after an interrupted rollback.
     RepairingMap,
+    /// The ID of the newest snapshot at the end of the last erase.
+    ErasedAfter,
     /// The global ID of the last client that has requested this operation, until the operation completes.
     Requester(Maintenance),
 }
 
-const KEYS: [(OwnerNote, &str); 9] = [
+const KEYS: [(OwnerNote, &str); 10] = [
     (OwnerNote::ServedAs, "lus_served_as"),
     (OwnerNote::Releasing, "lus_releasing"),
     (OwnerNote::RepairingMap, "lus_repairing_map"),
+    (OwnerNote::ErasedAfter, "lus_erased_after"),
     (OwnerNote::Requester(Maintenance::Flatten), "lus_request_flatten"),
     (OwnerNote::Requester(Maintenance::Rebuild), "lus_request_rebuild"),
     (OwnerNote::Requester(Maintenance::Resize), "lus_request_resize"),

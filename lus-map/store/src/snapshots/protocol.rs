@@ -12,7 +12,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use lus_map::request::{BEING_READ, MemberOutcome, Request, SnapshotRequest, SnapshotStep};
+use lus_map::request::{BEING_ERASED, BEING_READ, MemberOutcome, Request, SnapshotRequest, SnapshotStep};
 use lus_map::snapshot_hold::SnapshotHold;
 use lus_map::snapshot_set::{SET_ID_MASK, SetState, SnapshotSet};
 use lus_map::{Backend, Interval, LuId, LusMap, SnapshotScope, Timestamp, command};
@@ -235,6 +235,10 @@ impl MapStore {
         let deadline = Instant::now() + timeout;
         loop {
             match self.step(map, set, step, None).await {
+                // An erase can last for hours, and a failed one until a host repeats it.
+                Err(SnapshotError::Member { lu, why }) if why.ends_with(BEING_ERASED) => {
+                    return Err(SnapshotError::Member { lu, why });
+                }
                 Err(SnapshotError::Member { .. } | SnapshotError::SlowWatcher)
                     if may_succeed && Instant::now() < deadline =>
                 {

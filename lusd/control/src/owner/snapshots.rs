@@ -4,6 +4,7 @@
 //! Invariants:
 //! - A snapshot is created only between a `Hold` and its deadline, and is confirmed only if the hold lasted until the
 //!   snapshot's content was fixed.
+//! - A snapshot that overlaps a running or failed erase is not confirmed. It would be served without the erase's mark.
 //! - One LU's steps run one at a time, in the order of arrival, and none is running when the LU is handed over,
 //!   unless its RADOS client is fenced. So once the current owner has confirmed `Remove`, the snapshot cannot appear
 //!   later.
@@ -13,8 +14,11 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use lus_map::request::{BEING_MIRRORED, BEING_READ, MemberOutcome, SnapshotRequest, SnapshotStep};
+use lus_map::request::{
+    BEING_ERASED, BEING_MIRRORED, BEING_READ, MemberOutcome, SnapshotRequest, SnapshotStep,
+};
 use lus_map::{Code, HealthSubject, LuId, LusMap};
+use lusd_block::erase::EraseWatch;
 use lusd_block::gate::{LuEpoch, Quiesced};
 use lusd_block::lu::Unit;
 use lusd_block::service::BlockService;
@@ -263,6 +267,7 @@ impl Steps {
     /// Executes a step outside a hold.
     async fn execute(&self, job: Job) {
         let result = match job.step {
+            SnapshotStep::Check if EraseWatch::start(&self.unit).is_none() => Err(BEING_ERASED.to_owned()),
             SnapshotStep::Check | SnapshotStep::Release => Ok(MemberOutcome::Done),
             SnapshotStep::Hold | SnapshotStep::Create => {
                 Err("the hold ended before the snapshot began".to_owned())
@@ -298,6 +303,7 @@ impl Steps {
             drop(hold);
             return self.execute(job).await;
         }
+        let Some(erases) = EraseWatch::start(&unit) else { return job.finish(Err(BEING_ERASED.to_owned())) };
         unit.uses.record_snapshot(Instant::now().into_std());
         let mut create = pin!(self.image.create(&snapshot));
         let may_end_early = job.is_group && self.image.is_fixed_once_listed();
@@ -322,6 +328,9 @@ impl Steps {
         };
         let result = async {
             result?;
+            if !erases.is_undisturbed() {
+                return Err("a host began to erase the disk meanwhile".to_owned());
+            }
             self.confirm().await
         }
         .await;

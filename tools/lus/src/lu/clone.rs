@@ -98,7 +98,6 @@ pub(super) async fn clone(
     let snapshot = match &source.snapshot {
         Some(name) => disk.snapshot(name).await?.name,
         None => {
-            marks::check_not_erasing(&disk).await?;
             let time: String = session
                 .claimed()?
                 .since

@@ -73,7 +73,7 @@ pub(super) async fn unfinished_rollback(
     }))
 }
 
-/// Checks that a clone of the disk's current data would not be half erased.
+/// Checks that a snapshot of the disk would not be half erased. A clone or a rollback would serve it without the mark.
 ///
 /// # Errors
 /// EBUSY.
@@ -81,6 +81,10 @@ pub(super) async fn check_not_erasing(disk: &Disk) -> Result<()> {
     if !read(&disk.pool, &disk.image_id).await?.metadata.contains_key(Mark::Erase.key()) {
         return Ok(());
     }
-    let why = format!("a host has not finished erasing {}; clone an earlier snapshot instead", disk.spec);
+    let why = format!(
+        "a host has not finished erasing {}; wait for its SANITIZE or FORMAT UNIT, repeat one that has failed, or use an \
+         earlier snapshot",
+        disk.spec
+    );
     Err(Failure::new(Errno::EBUSY, why))
 }

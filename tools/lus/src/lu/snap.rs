@@ -199,15 +199,18 @@ impl Disk {
     /// Creates a snapshot of the LU's image.
     ///
     /// # Errors
-    /// EROFS if the holder of the image's lock rejects the request; EBUSY if the image is half rolled back, or has
-    /// grown during an unfinished migration.
+    /// EROFS if the holder of the image's lock rejects the request; EBUSY if the image is half rolled back or half
+    /// erased, or has grown during an unfinished migration.
     pub(super) async fn create(&self, session: &Session, name: &str) -> Result<Reply> {
         let spec = &self.spec;
-        let created = || creation(false, format!("snapshot '{spec}@{name}' created"));
+        let created = async || {
+            self.remove_if_half_erased(session, name).await?;
+            Ok::<_, Failure>(creation(false, format!("snapshot '{spec}@{name}' created")))
+        };
         let found = async || {
             let made = Timestamp(self.snapshot(name).await?.created_us);
             Ok(match session.is_repeated() {
-                true => created(),
+                true => created().await?,
                 false => creation(true, format!("snapshot '{spec}@{name}' already exists, made {made}")),
             })
         };
@@ -218,6 +221,7 @@ impl Disk {
         if let Some(why) = marks::unfinished_rollback(&self.pool, spec, &self.image_id).await? {
             return Err(Failure::new(Errno::EBUSY, why));
         }
+        marks::check_not_erasing(self).await?;
         session.claimed()?;
         self.check_not_grown_in_migration().await?;
         // In a full pool, librbd would take the snapshot and mark its object map as invalid.
@@ -225,10 +229,31 @@ impl Disk {
         let made =
             self.with(OpenMode::ReadWrite, async |image| Ok(image.create_snapshot(name).await)).await?;
         match made {
-            Ok(()) => Ok(created()),
+            Ok(()) => created().await,
             Err(error) if error.is_exists() => found().await,
             Err(error) => Err(self.refused(error)),
         }
+    }
+
+    /// Removes a snapshot that this command has just taken, and fails, if a host has begun an erase meanwhile.
+    async fn remove_if_half_erased(&self, session: &Session, name: &str) -> Result<()> {
+        let entries = self.pool.snapshot_entries(&self.image_id).await?;
+        let Some(entry) = entries.iter().find(|entry| entry.is_named(name)) else { return Ok(()) };
+        if !self.pool.is_erased_since(&self.image_id, entry.id).await? {
+            return Ok(());
+        }
+        let spec = &self.spec;
+        let outcome = match self.remove(session, name, false).await {
+            Ok(_) => "it was removed".to_owned(),
+            Err(left) => format!(
+                "it cannot be removed now ({}); later: {}",
+                left.message,
+                command!("lus lu snap rm {} {}", spec, name)
+            ),
+        };
+        let why =
+            format!("a host began to erase {spec}, so snapshot {spec}@{name} may be half erased; {outcome}");
+        Err(Failure::new(Errno::EBUSY, why))
     }
 
     /// Fails if the image has grown during an unfinished migration. A snapshot would then be unreadable: librbd reads

@@ -2,11 +2,11 @@ use std::collections::BTreeSet;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::SeqCst;
 
-use lus_map::request::SnapshotStep::{Create, Hold, Release, Remove};
+use lus_map::request::SnapshotStep::{Check, Create, Hold, Release, Remove};
 use lus_map_store::Boxed;
 use lusd_block::backend::{self, null::Null};
 use lusd_ceph::Error;
-use lusd_scsi::{AccessState, Identity, LogicalUnit, LogicalUnitConfig};
+use lusd_scsi::{AccessState, EraseKind, Identity, LogicalUnit, LogicalUnitConfig, Operation};
 use tokio::time::sleep;
 
 use super::*;
@@ -206,6 +206,41 @@ async fn creating_or_removing_a_snapshot_fails_after_the_exclusive_lock_is_lost(
     assert!(is_done(owner.send(Hold, "s")).await);
     owner.image.has_lost_lock.store(true, SeqCst);
     assert!(!is_done(owner.send(Create, "s")).await && !is_done(owner.send(Remove, "t")).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_snapshot_is_taken_while_an_erase_runs_or_after_it_has_failed() {
+    let (owner, _worker) = Owner::start(0);
+    for erase in
+        [Operation::Sanitizing(0), Operation::SanitizeFailed { may_exit: true }, Operation::FormatFailed]
+    {
+        owner.unit.scsi.set_operation(Operation::None);
+        assert!(is_done(owner.send(Check, "s")).await && is_done(owner.send(Hold, "s")).await);
+        owner.unit.scsi.set_operation(erase);
+        assert!(!is_done(owner.send(Create, "s")).await && !is_done(owner.send(Check, "t")).await);
+        assert!(!owner.is_held() && owner.snapshots() == 0);
+        assert!(is_done(owner.send(Remove, "older")).await);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn snapshot_fails_if_an_erase_begins_while_it_is_created() {
+    for end in [Operation::Formatting(1), Operation::FormatFailed, Operation::None] {
+        let (owner, _worker) = Owner::start(1000);
+        let send = |step| {
+            owner.queues.submit(&SnapshotRequest {
+                step,
+                snapshot: "s".to_owned(),
+                lus: vec![LU.to_string()],
+            })
+        };
+        assert!(is_done(send(Hold)).await);
+        let created = send(Create);
+        sleep(Duration::from_millis(500)).await;
+        assert!(lusd_block::erase::begin(&owner.unit, EraseKind::Format).is_ok());
+        owner.unit.scsi.set_operation(end);
+        assert!(!is_done(created).await, "{end:?}");
+    }
 }
 
 #[tokio::test(start_paused = true)]

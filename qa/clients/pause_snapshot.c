@@ -1,0 +1,27 @@
+/* Preloaded into lus: pauses it before and after it takes a snapshot. Each time, it creates the file $PAUSE_FILE, and waits for its removal. */
+#define _GNU_SOURCE
+#include <dlfcn.h>
+#include <fcntl.h>
+#include <rbd/librbd.h>
+#include <stdlib.h>
+#include <unistd.h>
+
+static void pause_here(void)
+{
+	const char *path = getenv("PAUSE_FILE");
+
+	close(creat(path, 0600));
+	while (access(path, F_OK) == 0)
+		usleep(20000);
+}
+
+int rbd_snap_create(rbd_image_t image, const char *name)
+{
+	typeof(rbd_snap_create) *real = dlsym(RTLD_NEXT, "rbd_snap_create");
+	int result;
+
+	pause_here();
+	result = real(image, name);
+	pause_here();
+	return result;
+}
