@@ -10,6 +10,7 @@ ROOT = pathlib.Path(__file__).resolve().parents[2]
 sys.path.append(str(ROOT / "qa" / "lib"))
 from rbd_commands import subcommands  # noqa: E402
 from rbd_commands.model import ZEROES, Model, pattern  # noqa: E402
+from rbd_commands.row import Kind  # noqa: E402
 from rbd_commands.rows import ROWS  # noqa: E402
 
 HELP = """\
@@ -40,6 +41,12 @@ class Manual(unittest.TestCase):
                 named = {code.partition(" --")[0] for code in re.findall(r"`([^`]+)`", commands) if not code.startswith("lus ")}
                 self.assertEqual(named, {subcommand for row in ROWS if trap in row.traps for subcommand in row.subcommands} - subcommands.UNCHANGING)
                 self.assertEqual((releases, bool(instead)), (trap.releases, True))
+
+    def test_each_command_that_works_has_a_safe_row(self):
+        lines = [line for line in (ROOT / "doc/disks.md").read_text().splitlines() if line.endswith("| works |")]
+        safe = {subcommand for row in ROWS if row.kind is Kind.SAFE and not row.is_refused for subcommand in row.subcommands}
+        self.assertEqual({code.partition(" ...")[0] for code in re.findall(r"`([^`]+)`", "".join(lines))} - safe, set())
+        self.assertEqual({re.sub(r"`[^`]+`,? ", "", line) for line in lines}, {"| | works |"})
 
 
 class Subcommands(unittest.TestCase):

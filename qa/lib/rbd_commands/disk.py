@@ -6,7 +6,7 @@ import random
 import shlex
 import struct
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import rados
@@ -33,8 +33,8 @@ class Disk:
         self.names = (self.spec, f"{self.spec}-other")
         self.id = self._parent_id = self._peer = ""
 
-    def create(self, dice: random.Random) -> bytes:
-        """Returns the content."""
+    def create(self, dice: random.Random, run_rbd: Callable[..., object]) -> bytes:
+        """Returns the content. The binding of Ceph 16 cannot choose a clone's format, so `run_rbd` does that."""
         self._prepare_pool()
         layout, content, parent = self._layout, bytearray(OBJECTS * OBJECT_BYTES), ""
         for name in (f"{self._name}-grandparent", f"{self._name}-parent", self._name)[2 - layout.ancestors :]:
@@ -42,7 +42,9 @@ class Disk:
             features = rbd.RBD_FEATURE_LAYERING | rbd.RBD_FEATURE_EXCLUSIVE_LOCK | rbd.RBD_FEATURE_DEEP_FLATTEN
             features |= (rbd.RBD_FEATURE_OBJECT_MAP | rbd.RBD_FEATURE_FAST_DIFF) * layout.has_object_map
             features |= rbd.RBD_FEATURE_JOURNALING * (layout.has_journal and is_disk)
-            if parent:
+            if parent and layout.has_unprotected_parents:
+                run_rbd("clone", "--rbd-default-clone-format", "2", f"{self._namespace}/{parent}@base", f"{self._namespace}/{name}")
+            elif parent:
                 rbd.RBD().clone(self._io, parent, "base", self._io, name, features, OBJECT_BYTES.bit_length() - 1)
             else:
                 rbd.RBD().create(self._io, name, len(content), OBJECT_BYTES.bit_length() - 1, False, features)
@@ -79,7 +81,8 @@ class Disk:
         if self._layout.has_snapshot or not is_disk:
             image.create_snap("base")
         if not is_disk:
-            image.protect_snap("base")
+            if not self._layout.has_unprotected_parents:
+                image.protect_snap("base")
             self._parent_id = image.id()
         if self._layout.is_mirrored:
             image.mirror_image_enable(rbd.RBD_MIRROR_IMAGE_MODE_SNAPSHOT)

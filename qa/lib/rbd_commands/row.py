@@ -31,6 +31,8 @@ class Layout:
     has_snapshot: bool = False
     # 1: a clone of `{parent}@base`. 2: that parent is a clone of `{grandparent}@base`.
     ancestors: int = 0
+    # The clones have format 2, so `snap remove` moves an ancestor's snapshot to the trash.
+    has_unprotected_parents: bool = False
     # The mirroring mode of the pool or namespace, which also gets a peer. No rbd-mirror runs.
     pool_mirroring: str = ""
     # With snapshot-based mirroring.

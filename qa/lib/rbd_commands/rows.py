@@ -9,6 +9,7 @@ SNAPSHOT = Layout(has_snapshot=True)
 CLONE = Layout(ancestors=1)
 JOURNALED = Layout(has_journal=True)
 UNMAPPED = Layout(has_object_map=False)
+UNPROTECTED = Layout(ancestors=2, has_unprotected_parents=True)
 MIRRORABLE = Layout(pool=MIRROR_POOL, pool_mirroring="image")
 MIRRORED = dataclasses.replace(MIRRORABLE, is_mirrored=True, has_snapshot=True)
 MIRRORED_NAMESPACE = dataclasses.replace(MIRRORED, has_namespace=True)
@@ -71,6 +72,9 @@ _DATA = (
         traps=(traps.OVERLAP,),
     ),
     Row("flatten-parent", _delete_snapshot("{parent}", "{grandparent}"), Layout(ancestors=2), is_racy=True, traps=(traps.STALE_PARENT,)),
+    Row("flatten-parent-late", ("snap remove: {grandparent}@base", "flatten: {parent}"), UNPROTECTED, is_racy=True, traps=(traps.TRASHED_SNAPSHOT,)),
+    Row("flatten-parent-early", ("flatten: {parent}", "snap remove: {grandparent}@base"), UNPROTECTED, is_racy=True, pause_s=CINDER_RETRY_S),
+    Row("flatten-after-snap-remove", ("snap remove: {parent}@base", "flatten: {image}"), UNPROTECTED, is_racy=True),
     Row("shrink", (_SHRINK,), is_racy=True, sizes=(OBJECTS // 2,)),
     Row("sparsify", ("sparsify: {image}",), is_racy=True),
     Row("sparsify-clone", ("sparsify: {image}",), Layout(ancestors=1, has_snapshot=True), is_racy=True),
@@ -83,7 +87,7 @@ _DATA = (
         Layout(has_object_map=False, has_snapshot=True),
         is_racy=True,
     ),
-    Row("bench", ("bench: {image} --io-type write --io-size 4K --io-total 64K",), is_refused=True, works_released=True, traps=(traps.WRITES,)),
+    Row("bench", ("bench: {image} --io-type write --io-size 4K --io-total 64K",), is_refused=True, works_released=True, traps=(traps.KEEPS_WRITING,)),
     Row("import-diff", ("import-diff: {diff} {image}",), is_refused=True, works_released=True, traps=(traps.WRITES,)),
     Row("encryption-format", ("encryption format: {image} luks1 {passphrase}",), is_refused=True, traps=(traps.WRITES,)),
     Row("persistent-cache", ("persistent-cache flush: {image}", "persistent-cache invalidate: {image}")),

@@ -24,7 +24,8 @@ class Trap:
 
 
 _LOCK_IS_FREE = "RBD cannot pass its lock from one client to another, so any client can take it between two owners"
-WRITES = Trap("bench", Trigger.FREE_LOCK, _LOCK_IS_FREE)
+WRITES = Trap("import-diff", Trigger.FREE_LOCK, _LOCK_IS_FREE)
+KEEPS_WRITING = Trap("bench", Trigger.FREE_LOCK, _LOCK_IS_FREE)
 REMOVES = Trap("migration prepare", Trigger.FREE_LOCK, _LOCK_IS_FREE)
 JOURNAL = Trap("journal import", Trigger.ALWAYS, "it writes to the journal without the lock, and librbd replays the journal when it takes the lock")
 ROLLBACK = Trap("released", Trigger.ELSEWHERE, "a rollback that ends with an error leaves no trace, and fast-diff belongs to librbd")
@@ -36,6 +37,7 @@ SKIPPED_OBJECTS = Trap(
     "before 18.2.5, and 19 before 19.2.2",
 )
 STALE_PARENT = Trap("at once", Trigger.ALWAYS, "librbd reads the header of a parent only once, and the owner needs a moment to reopen the clone")
+TRASHED_SNAPSHOT = Trap("already", Trigger.ALWAYS, "the flatten deletes the trashed snapshot before the owner can reopen the clone")
 OVERLAP = Trap("migrates", Trigger.ALWAYS, "rbd does not know the operations that the LUS map records")
 WRONG_COPY = Trap("sparsify", Trigger.ELSEWHERE, "rbd-mirror omits deallocations and removed snapshots, and the owner cannot refuse these commands")
 ENDS_MIRRORING = Trap("journal reset", Trigger.ELSEWHERE, "rbd disables mirroring before it asks for the lock")

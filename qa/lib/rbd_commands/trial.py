@@ -45,7 +45,7 @@ class Trial:
         self.notes: list[str] = []
 
     def prepare(self) -> None:
-        self._model = Model(self.disk.create(random.Random(self._seed)))
+        self._model = Model(self.disk.create(random.Random(self._seed), self._cluster.rbd))
         for command in self.row.before:
             self._cluster.rbd(*self.disk.expand(command))
         self.disk.refresh_id()

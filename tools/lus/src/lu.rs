@@ -250,7 +250,7 @@ const TAKEOVER_EXAMPLES: &str = "Examples:\
  \n    lus lu takeover rbd/web1                            only show which client holds the lock\
  \n    lus lu takeover rbd/web1 --yes-i-really-mean-it\
  \n\nUse this when a client outside of LUS, such as a virtual machine, `rbd map`, rbd-nbd or another gateway, \
- holds the image's exclusive lock. LUS daemons never break such a lock automatically. The command blocklists \
+ holds the image's exclusive lock. LUS daemons wait for such a client, even if it has died. The command blocklists \
  that client permanently: the client loses its unwritten data and must be restarted. The daemon assigned to the \
  disk then acquires the lock within a few seconds.\
  \n\nTo move a disk between LUS daemons, use `lus lu move`.";
