@@ -56,12 +56,12 @@ jobs:
             target/debug/deps
             target/tools/bin
           key: cargo-${{ matrix.tier }}-${{ runner.arch }}-${{ hashFiles('rust-toolchain.toml', 'Cargo.lock', 'Cargo.toml', 'tools/lib/deny.py') }}
-      - name: Restore the last release's programs
-        if: matrix.tier == 'guests'
+      - name: Restore the programs of earlier releases
+        if: matrix.tier != 'ci'
         uses: actions/cache@27d5ce7f107fe9357f9df03efb73ab90386fccae # v5.0.5
         with:
           path: target/qa/released
-          key: released-${{ runner.arch }}-${{ hashFiles('qa/released/*/dump.json') }}
+          key: released-${{ matrix.tier }}-${{ runner.arch }}-${{ hashFiles('qa/released/*/dump.json') }}
       # The steps' times and limits were measured on two cores, and a runner's four are virtual.
       - name: Run the tests
         run: .ci/run ${{ matrix.tier != 'ci' && format('--weekly --cores 2 --stage {0}', matrix.tier) || '' }}

@@ -32,7 +32,7 @@ jobs:
         run: find /unused -mindepth 2 -delete
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with:
-          # The upgrade tests build the last release.
+          # The upgrade tests build the last two releases.
           fetch-depth: 0
           persist-credentials: false
       - name: Let root use the checkout

@@ -51,9 +51,12 @@ class Tiers(unittest.TestCase):
         for path in tiers.SUITES.glob("[!.]*/"):
             self.assertIn(f"soak suite {path.name}", names)
 
-    def test_full_upgrades_from_the_newest_stored_release(self):
+    def test_full_upgrades_from_the_newest_stored_releases(self):
         versions = {dump.parent.name: json.loads(dump.read_text())["daemons"][0]["version"] for dump in tiers.QA.glob("released/*/dump.json")}
-        self.assertEqual(max(versions, key=lambda commit: release_order(versions[commit])), tiers.LAST_RELEASE_COMMIT)
+        newest = sorted(versions, key=lambda commit: release_order(versions[commit]))[-2:]
+        self.assertEqual(newest, [tiers.EARLIER_RELEASE_COMMIT, tiers.LAST_RELEASE_COMMIT])
+        self.assertIn(", ".join(f'"{versions[commit]}": "{commit}"' for commit in newest) + "}", (tiers.QA / "checks" / "upgrade").read_text())
+        self.assertLess({tiers.BUILD_LAST_RELEASE, tiers.BUILD_EARLIER_RELEASE}, set(chosen("--full")["qa upgrade"].needs))
         self.assertIn(tiers.LAST_RELEASE_COMMIT, (tiers.SUITES / "upgrade" / "from" / f"{tiers.LAST_RELEASE}.yaml").read_text())
         self.assertIn(tiers.BUILD_LAST_RELEASE, chosen("--full", "--only", "suite upgrade"))
 

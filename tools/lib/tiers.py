@@ -36,8 +36,9 @@ _packages_of = runpy.run_path(str(QA / "lib" / "prerequisites.py"))["of"]
 
 BUILD, BUILD_RELEASE, BUILD_LAST_RELEASE = "build", "build release", "build last release"
 BUILD_TOOLS, BUILD_MICRO, BUILD_SIMULATION = "build test tools", "build microbench", "build simulation"
-# The version from which --full upgrades.
-LAST_RELEASE, LAST_RELEASE_COMMIT = "0.10", "d559910"
+BUILD_EARLIER_RELEASE = "build earlier release"
+# The suite upgrade starts from the last release. qa/checks/upgrade also starts from the release before it.
+LAST_RELEASE, LAST_RELEASE_COMMIT, EARLIER_RELEASE_COMMIT = "0.10", "d559910", "dbe0248"
 
 # Any other skip fails the run, unless --allow-skip names it. This step needs a database on the internet.
 ALLOWED_SKIPS = ("deny advisories",)
@@ -355,12 +356,13 @@ class Tiers:
 
     def _builds(self) -> list[Step]:
         """The later optimized builds reuse crates of the first. Guest images share a lock and apt's lists, so they take turns."""
-        last_release = self._command("nice", QA / "lib" / "build-released", LAST_RELEASE_COMMIT, limit=LIMIT_BACKGROUND)
+        releases = {BUILD_LAST_RELEASE: LAST_RELEASE_COMMIT, BUILD_EARLIER_RELEASE: EARLIER_RELEASE_COMMIT}
+        released = {name: self._command("nice", QA / "lib" / "build-released", commit, limit=LIMIT_BACKGROUND) for name, commit in releases.items()}
         micro = self._command("nice", QA / "bench" / "micro", "--build-only", limit=LIMIT_CARGO)
         images = _images()
         return [
             self._build_release(),
-            Step(BUILD_LAST_RELEASE, last_release, beside=True, after=(BUILD_RELEASE,), stage=Stage.BUILDS),
+            *(Step(name, run, beside=True, after=(BUILD_RELEASE,), stage=Stage.BUILDS) for name, run in released.items()),
             Step(BUILD_MICRO, micro, beside=True, after=(BUILD_RELEASE,), stage=Stage.BUILDS),
             Step(BUILD_SIMULATION, lambda context: self._simulation.build(context, LIMIT_BACKGROUND), beside=True, stage=Stage.BUILDS),
             Step("build cargo-deny", lambda context: deny.install(context, self._cargo, self._dev), beside=True, stage=Stage.BUILDS),
@@ -381,6 +383,8 @@ class Tiers:
         # Until a check is measured, its time limit stands for its length. Checks with equal shares fit together best.
         checks = sorted((check for check in Check.all() if check.tier in tiers), key=lambda check: (check.cores_min, -check.limit))
         made = [_with_guest(self._check(check, self._release_cluster, self._release, (BUILD_RELEASE,)), check.guest) for check in checks]
+        releases = (BUILD_LAST_RELEASE, BUILD_EARLIER_RELEASE)
+        made = [dataclasses.replace(step, needs=(*step.needs, *releases)) if step.name == "qa upgrade" else step for step in made]
         # This check asks cargo for an example of the dev build, and the lints hold the lock of that folder.
         return [dataclasses.replace(step, needs=(*step.needs, BUILD), after=("tests doc",)) if step.name == "qa placement" else step for step in made]
 
