@@ -110,6 +110,12 @@ def patterns_of(path: str, root: pathlib.Path = ROOT) -> tuple[str, ...]:
     return tuple(dict.fromkeys(rule.step for rule in rules(root) if rule.covers(path, is_test_or_note)))
 
 
+def names_file(step: str, path: str) -> bool:
+    """Whether a step's own rules name a file. A file that selects every step does not count for that reason alone."""
+    is_test_or_note = _matches(path, TESTS_AND_NOTES)
+    return any(fnmatch.fnmatchcase(step, rule.step) and rule.covers(path, is_test_or_note) for rule in rules())
+
+
 def _matches(text: str, patterns: Iterable[str]) -> bool:
     return bool(_compiled(tuple(patterns)).match(text))
 

@@ -1,12 +1,15 @@
 """Decides whether the recorded runs of tools/check permit the release of a commit.
 
-The core must have passed on the commit's own source. The other steps of --full may have passed on a recent ancestor."""
+The core must have passed on the commit's own source. The other steps of --full may have passed on a recent ancestor,
+unless a file that they cover has changed since."""
 
 import functools
 import pathlib
+import shlex
 import subprocess
 from collections.abc import Collection
 
+import changed
 import core_tier
 import results
 import schedule
@@ -42,7 +45,10 @@ def require_passed(root: pathlib.Path, allowed_skips: Collection[str]) -> list[s
         raise Failure("the release test has not run in this checkout or its other work trees", "run tools/check --full")
     core, allowed = step_names(only_core=True), {*tiers.ALLOWED_SKIPS, *allowed_skips}
     objection_to = functools.cache(functools.partial(_objection_to_ancestor, root))
+    changed_since = functools.cache(functools.partial(changed.paths_since, root))
     problems: dict[str, str] = {}
+    # The steps that need a new pass only because they cover a late change.
+    covering: list[str] = []
     resting: list[str] = []
     skips: list[str] = []
     retries: list[str] = []
@@ -56,6 +62,9 @@ def require_passed(root: pathlib.Path, allowed_skips: Collection[str]) -> list[s
             problems[name] = f"{tries[-1].outdated(name, files)}, {'and it is part of the core' if name in core else objection_to(tries[-1].commit)}"
         elif (result := usable[-1]).outcome.failed:
             problems[name] = f"failed on {result.commit}"
+        elif result.is_pass and not valid and (paths := [path for path in changed_since(result.commit) if changed.names_file(name, path)]):
+            problems[name] = f"covers {paths[0]}, which has changed since it ran on {result.commit}"
+            covering.append(name)
         elif result.is_pass:
             resting += [] if valid else [f"{name}: rests on the ancestor {result.commit}"]
             # A later failure matters even if its commit has been rebased away.
@@ -68,12 +77,20 @@ def require_passed(root: pathlib.Path, allowed_skips: Collection[str]) -> list[s
     if problems:
         lines = [f"{name}: {problem}" for name, problem in problems.items()]
         more = [f"and {len(lines) - _LISTED_MAX} more"] if len(lines) > _LISTED_MAX else []
-        remedy = "--core --resume" if problems.keys() <= set(core) else "--full --resume, or --only STEP for a few"
         raise Failure(
             "\n  ".join([f"these steps of the release test have not passed for {commit}:", *lines[:_LISTED_MAX], *more]),
-            f"run tools/check {remedy}; --allow-skip STEP accepts a skip",
+            f"run {_remedy(problems.keys(), core, covering)}; --allow-skip STEP accepts a skip",
         )
     return [*resting, *skips, *retries]
+
+
+def _remedy(lacking: Collection[str], core: Collection[str], covering: Collection[str]) -> str:
+    if not set(lacking) <= {*core, *covering}:
+        return "tools/check --full --resume, or --only STEP for a few"
+    commands = ["tools/check --core --resume"] if set(lacking) & set(core) else []
+    if covering:
+        commands.append(shlex.join(["tools/check", *(word for name in covering for word in ("--only", name))]))
+    return ", and then ".join(commands)
 
 
 def _work_trees(root: pathlib.Path) -> set[pathlib.Path]:
