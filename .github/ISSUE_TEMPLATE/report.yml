@@ -4,6 +4,8 @@ body:
   - type: markdown
     attributes:
       value: |
+        doc/help-wanted.md says what to run if you have ESXi, Windows, Ceph 21 or a cluster of several machines.
+
         **Do not describe a vulnerability here.** SECURITY.md says how to report one.
 
         Everything that you attach is public. The reports and logs contain names and addresses, but no secrets or disk
@@ -48,6 +50,13 @@ body:
       description: >-
         Run `lus report` before you restart a daemon, because a restart erases that daemon's history of the hosts. Drop the
         archive into this field.
+  - type: textarea
+    id: measurements
+    attributes:
+      label: Measurements
+      description: >-
+        If you have followed doc/measure.md, paste the outputs of fio and `lus top --once`, and describe the machines and
+        their network.
   - type: textarea
     id: logs
     attributes:

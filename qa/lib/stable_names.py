@@ -11,7 +11,7 @@ ROOT = pathlib.Path(__file__).resolve().parents[2]
 SAVED = ROOT / "qa" / "interfaces"
 # The kinds of line that need a cluster.
 METRIC, DERIVED = "metric ", "derived "
-# This default now follows the cores, and still gives one client on a node with fewer than 16. The changelog says so.
+# This default now follows the cores, and still gives one client on a node with fewer than 16. doc/earlier-builds.md says so.
 FOLLOWS_CORES = {"default lusd lus_data_clients = `1`": "default lusd lus_data_clients = `0`"}
 
 

@@ -2,13 +2,13 @@
 
 The version is that of Cargo.toml, and must have the first section of CHANGELOG.md. `tools/check --core` must have passed on
 this source, and the other steps of `--full` on an ancestor that is at most seven days older, in any work tree of this repository.
+A step that covers a file which has changed since that ancestor must pass again.
 The command lists the steps that rest on the ancestor, and prints the release's directory.
 It does not tag or publish; CONTRIBUTING.md has the whole procedure."""
 
 import argparse
 import hashlib
 import pathlib
-import re
 import subprocess
 import sys
 import tarfile
@@ -109,13 +109,11 @@ def _clean_commit(root: pathlib.Path) -> str:
 
 
 def _check_changelog(changelog: str, version: str) -> None:
-    short = version.removesuffix(".0")
     heading, _, body = changelog.partition("\n## ")[2].partition("\n## ")[0].partition("\n")
-    found = re.fullmatch(r"From \S+ to (\S+)", heading)
-    if not found or found[1] not in (version, short) or not body.strip():
+    if heading != version or not body.strip():
         raise Failure(
             f"the first section of CHANGELOG.md does not describe version {version}",
-            f"write the section '## From PREVIOUS to {short}', or correct the version in Cargo.toml",
+            f"write the section '## {version}', or correct the version in Cargo.toml",
         )
 
 

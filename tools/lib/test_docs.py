@@ -107,6 +107,13 @@ class ProseTest(unittest.TestCase):
         self.assertEqual(prose.long_cells(f"| a | {long}|\n"), [f" {long}"])
 
 
+class VersionsTest(unittest.TestCase):
+    def test_only_one_page_for_users_names_a_version_before_the_first_release(self):
+        version = re.compile(r"(?:LUS|`?lusd?`?|version|before|since|from|than|of|be)[ :]0\.(?:[1-9]|10)(?:\.0)?\b(?!\.\d| ?(?:[mµ]?s\b|%|to \d|times|cores))")
+        pages = (ROOT / "README.md", ROOT / "CHANGELOG.md", *ROOT.glob("doc/*.md"), *ROOT.glob("doc/hosts/*.md"))
+        self.assertEqual({page.name for page in pages if version.search(page.read_text())}, {"earlier-builds.md"})
+
+
 class ReadmeTest(unittest.TestCase):
     maxDiff = None
 

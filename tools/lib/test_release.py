@@ -49,7 +49,7 @@ class ReleaseTest(unittest.TestCase):
         with (self.root / ".git/config").open("a") as config:
             config.write("[user]\nname=Test\nemail=test@example.com\n[commit]\ngpgsign=no\n[tag]\ngpgsign=no\n")
         self.commit({".gitignore": "/target\n", "tools/site": SITE, "tools/package": PACKAGE})
-        self.set_version("1.2.0", "## From 1.1 to 1.2\n\nNews.\n")
+        self.set_version("1.2.0", "## 1.2.0\n\nNews.\n")
 
     def git(self, *words):
         output_of("git", "-C", self.root, *words)
@@ -111,10 +111,10 @@ class ReleaseTest(unittest.TestCase):
     def test_a_version_that_the_changelog_lacks_is_refused(self):
         for version, sections in (
             ("1.2.0", ""),
-            ("1.2.1", "## From 1.1 to 1.2\nNews.\n"),
-            ("1.2.0", "## From 1.19 to 1.20\nNews.\n"),
-            ("1.2.0", "## From 1.2 to 1.3\nNews.\n## From 1.1 to 1.2\nNews.\n"),
-            ("1.2.0", "## From 1.1 to 1.2\n\n## From 1.0 to 1.1\nNews.\n"),
+            ("1.2.1", "## 1.2.0\nNews.\n"),
+            ("1.2.0", "## 1.2.0-rc.1\nNews.\n"),
+            ("1.2.0", "## 1.3.0\nNews.\n## 1.2.0\nNews.\n"),
+            ("1.2.0", "## 1.2.0\n\n## 1.1.0\nNews.\n"),
         ):
             self.set_version(version, sections)
             self.assert_refused(f"does not describe version {version}")
@@ -123,7 +123,8 @@ class ReleaseTest(unittest.TestCase):
         self.commit({f"{release.CHART}/Chart.yaml": "version: 1.2.0\nappVersion: 1.1.0\n"})
         self.assert_refused("Chart.yaml does not have version 1.2.0")
 
-    def test_the_chart_of_this_checkout_has_its_version(self):
+    def test_the_chart_and_the_changelog_of_this_checkout_have_its_version(self):
+        release._check_changelog((release.build.ROOT / "CHANGELOG.md").read_text(), release.package.cargo_version(release.build.ROOT))
         self.assertTrue(release.package_chart(release.build.ROOT, self.root).exists())
 
     def test_modified_and_untracked_files_are_refused(self):
@@ -162,6 +163,23 @@ class ReleaseTest(unittest.TestCase):
         release.make(self.root, self.output, False)
         resting = re.findall(rf"tests +(.*): rests on the ancestor {self.tested.commit}", self.printed.getvalue())
         self.assertCountEqual(resting, set(STEPS) - {*CORE, "clippy"})
+
+    def test_a_late_fix_needs_the_steps_that_cover_its_files(self):
+        # The file selects every step for --changed, but only qa/checks/shards names it.
+        (self.root / "lusd/src").mkdir(parents=True)
+        (self.root / "lusd/src/links.rs").write_text("fix")
+        self.git("add", ".")
+        self.git("commit", "-m", "Fix")
+        self.passes("core", CORE)
+        with self.assertRaisesRegex(Failure, "qa shards: covers lusd/src/links.rs, which has changed") as refusal:
+            release.make(self.root, self.output, False)
+        wanted = re.findall(r"--only '([^']+)'", refusal.exception.todo)
+        self.assertEqual(("qa shards" in wanted, "qa rpm" in wanted), (True, False))
+        self.passes("only", wanted)
+        # A further change that they do not cover needs only the core again.
+        self.fix_product()
+        self.passes("core", CORE)
+        release.make(self.root, self.output, False)
 
     def test_full_may_have_run_in_another_work_tree(self):
         other = pathlib.Path(self.enterContext(tempfile.TemporaryDirectory())) / "other tree"
