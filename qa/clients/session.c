@@ -1,8 +1,9 @@
 /* One iSCSI session that another program drives through stdin and stdout.
  *
- *     session URL INITIATOR [--no-timeout]
+ *     session URL INITIATOR [--no-timeout | --same-isid]
  *
  * It logs in and prints a response with status 0, or exits with EXIT_LOST and the reason on stderr. Then it answers each request with one response.
+ * With --same-isid, each login has the same ISID, as under Linux, and so keeps its registrations.
  * Requests may overlap: a response has the tag of its request.
  * At the end of its input it logs out. If the connection ends, it exits with EXIT_LOST. Numbers are in the machine's byte order. */
 #include <errno.h>
@@ -116,9 +117,10 @@ int main(int argc, char **argv)
 	int lun;
 
 	bool no_timeout = argc == 4 && strcmp(argv[3], "--no-timeout") == 0;
-	if (argc != 3 && !no_timeout)
-		die(EXIT_USAGE, "usage: session URL INITIATOR [--no-timeout]");
-	struct target target = { .url = argv[1], .initiator = argv[2], .timeout_s = TIMEOUT_S };
+	bool same_isid = argc == 4 && strcmp(argv[3], "--same-isid") == 0;
+	if (argc != 3 && !no_timeout && !same_isid)
+		die(EXIT_USAGE, "usage: session URL INITIATOR [--no-timeout | --same-isid]");
+	struct target target = { .url = argv[1], .initiator = argv[2], .timeout_s = TIMEOUT_S, .isid = same_isid ? 1 : 0 };
 	struct iscsi_context *iscsi = session_open(&target, &lun, reason, sizeof(reason));
 	if (iscsi == NULL)
 		die(EXIT_LOST, "%s", reason);

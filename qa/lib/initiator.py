@@ -53,9 +53,9 @@ def is_temporary(status: int, key: int, code: int) -> bool:
 class Session:
     """A process of qa/clients/session.c."""
 
-    def __init__(self, portal: str, target: str, initiator: str, secret: str | None) -> None:
+    def __init__(self, portal: str, target: str, initiator: str, secret: str | None, *options: str) -> None:
         login = f"{CHAP_NAME}%{secret}@" if secret else ""
-        argv = [qa.client("session"), f"iscsi://{login}{portal}/{target}/0", initiator]
+        argv = [qa.client("session"), f"iscsi://{login}{portal}/{target}/0", initiator, *options]
         self._process = subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
         self._response()
 

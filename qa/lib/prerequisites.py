@@ -63,6 +63,8 @@ EXTRA: dict[str, tuple[Group, ...]] = {
     "mariadb": (packages.VM,),
     "measure": (packages.VM,),
     "ocfs2": (packages.VM,),
+    "recovery": (packages.MIRROR, {"openssl": "openssl"}),
+    "recovery-sample": ({"openssl": "openssl"},),
     "released": ({"openssl": "openssl"},),
     "renames": (_REST_API,),
     "revocation": (_REST_API,),

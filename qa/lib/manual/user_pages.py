@@ -24,6 +24,7 @@ class Place(enum.Enum):
     HOST = "typed on a Linux host by QA_FULL=1 qa/checks/manual"
     SOURCE = "typed by QA_FULL=1 qa/checks/from-source"
     MEASURE = "typed by qa/checks/measure"
+    RECOVERY = "typed by qa/checks/recovery"
     REWORDED = "run in other words"
     UNTRIED = "run by no test"
 
@@ -95,8 +96,6 @@ REWORDED = {
     "lus location set ": ("qa/checks/stretch", '"location", "set"'),
     "ceph osd pool set rbd-": ("qa/lib/stretch/deployment.py", 'var="crush_rule"'),
     "rbd export rbd/db-data@": ("qa/checks/group-snapshots", '"rbd", "export"'),
-    "lus map promote": ("qa/checks/site-loss", '"map", "promote"'),
-    "rbd mirror pool peer bootstrap import ": ("qa/lib/second_site/sites.py", '"bootstrap", "import", "--site-name", "b", "--direction", "rx-tx"'),
 }
 # By a command's beginning. The first place that fits counts.
 TYPED = {
@@ -112,6 +111,7 @@ TYPED = {
     Place.RPM: ("tar -C / ",),
     Place.SOURCE: ("cargo install ",),
     Place.DASHBOARD: ('echo "https://dashboard:', "ceph dashboard ", "rm url"),
+    Place.RECOVERY: ("lus map promote", "rbd mirror pool peer bootstrap import "),
     Place.HOST: (
         *("cat /etc/iscsi/", "cat iscsid-lus.conf ", "cp 60-lus.rules ", "mkdir -p /etc/multipath/", "ls -l /dev/disk/"),
         *("iscsiadm ", "multipath -", "multipathd ", "umount ", "sg_", "systemctl restart iscsid "),
@@ -163,6 +163,8 @@ def place_of(command: Command) -> Place:
         return Place.MEASURE
     if command.heading == "Recover from a full pool":
         return Place.FULL_CLUSTER
+    if command.page == "doc/backup.md" and command.heading == "Without a backup":
+        return Place.RECOVERY
     if command.text.startswith(tuple(REWORDED)):
         return Place.REWORDED
     for place, starts in TYPED.items():

@@ -1,0 +1,1 @@
+"""The recovery drill of qa/checks/recovery."""
