@@ -19,9 +19,10 @@ use tokio::sync::watch;
 use crate::{
     ClientAddr, ClusterOptions, Errno, Error, Pool, Result,
     config_file::check_config_files,
-    error::{blocking, blocking_untracked, check, cstring, name_cstring},
+    error::{check, cstring, name_cstring},
     options::{DEFAULTS, IMAGE_SAFETY, JOURNAL_PAYLOAD, MISSING_IN_OLD_RELEASES, THROTTLES},
     pending::Pending,
+    pool_limit::{Service, blocking, blocking_with, permit},
     reaper,
 };
 
@@ -110,7 +111,10 @@ impl Cluster {
     /// [`Errno::ENOENT`] for a missing file or key, `EINVAL` for a bad value). Also fails for unknown arguments, and if
     /// an option required by [`ClusterOptions::for_images`] has another value.
     pub async fn connect(options: ClusterOptions) -> Result<Cluster> {
-        blocking_untracked("rados_connect", move || Cluster::connect_blocking(&options)).await
+        const OP: &str = "rados_connect";
+        // The call has a timeout of its own, so it needs no `Pending`.
+        blocking_with(permit(Service::Connect, OP).await?, OP, move || Cluster::connect_blocking(&options))
+            .await
     }
 
     /// Returns the values that a client with `options` has before it connects, to explain why it could not.
@@ -121,7 +125,7 @@ impl Cluster {
         options: ClusterOptions,
         names: [&'static str; N],
     ) -> Result<[String; N]> {
-        blocking("rados_conf_get", move || {
+        blocking(Service::Connect, "rados_conf_get", move || {
             let handle = create(&options)?;
             configure(&handle, &options)?;
             let mut values = [const { String::new() }; N];
@@ -255,7 +259,20 @@ impl Cluster {
     /// As [`mon_command`](Self::mon_command).
     pub async fn mon_command_with_input(&self, command: String, input: Vec<u8>) -> Result<(Vec<u8>, String)> {
         let inner = self.inner.clone();
-        blocking("rados_mon_command", move || mon_command(inner.handle, command, &input)).await
+        blocking(Service::Monitors(self.instance_id()), "rados_mon_command", move || {
+            mon_command(inner.handle, command, &input)
+        })
+        .await
+    }
+
+    /// Like [`mon_command`](Self::mon_command), for a command that the monitors forward to the manager. Such commands
+    /// do not hold up the others while no manager answers.
+    ///
+    /// # Errors
+    /// As [`mon_command`](Self::mon_command).
+    pub async fn mgr_command(&self, command: String) -> Result<(Vec<u8>, String)> {
+        let (inner, service) = (self.inner.clone(), Service::Manager(self.instance_id()));
+        blocking(service, "rados_mon_command", move || mon_command(inner.handle, command, &[])).await
     }
 
     /// Blocklists a client and waits for the OSD map that contains the entry. Any OSD that accepts a later request from
@@ -270,7 +287,7 @@ impl Cluster {
         let inner = self.inner.clone();
         let client = client.to_string();
         let expire_s = u32::try_from(expire.as_secs()).unwrap_or(u32::MAX).max(1);
-        blocking("rados_blocklist_add", move || {
+        blocking(Service::Monitors(self.instance_id()), "rados_blocklist_add", move || {
             let address = cstring("client address", &client)?;
             // SAFETY: the handle is live. librados only reads the string, although the parameter is not const.
             let rc = unsafe { sys::rados_blocklist_add(inner.handle, address.as_ptr().cast_mut(), expire_s) };
@@ -285,7 +302,7 @@ impl Cluster {
     /// Any error from librados.
     pub async fn wait_for_latest_osdmap(&self) -> Result<()> {
         let inner = self.inner.clone();
-        blocking("rados_wait_for_latest_osdmap", move || {
+        blocking(Service::OsdMap(self.instance_id()), "rados_wait_for_latest_osdmap", move || {
             // SAFETY: live, connected handle.
             let rc = unsafe { sys::rados_wait_for_latest_osdmap(inner.handle) };
             check("rados_wait_for_latest_osdmap", &inner.name, rc).map(drop)
@@ -319,7 +336,7 @@ impl Cluster {
         let inner = self.inner.clone();
         let (service, daemon) = (name_cstring("service", service)?, name_cstring("daemon", daemon)?);
         let metadata = dict(metadata)?;
-        blocking("rados_service_register", move || {
+        blocking(Service::Manager(self.instance_id()), "rados_service_register", move || {
             // SAFETY: the handle is live and connected, the strings are NUL-terminated, and the dictionary ends with an
             // empty name.
             let rc = unsafe {

@@ -7,8 +7,8 @@ use bytes::Bytes;
 
 use crate::{
     Cluster, Errno, Error, Pool, ReadOp, Result, WriteOp,
-    error::{blocking, check, name_cstring},
-    pool_limit::blocking_in,
+    error::{check, name_cstring},
+    pool_limit::{Service, blocking, blocking_in},
 };
 use lusd_ceph_sys as sys;
 
@@ -294,16 +294,20 @@ impl Cluster {
     /// ENOENT if the pool no longer exists.
     pub async fn pool_by_id(&self, id: i64, namespace: Option<&str>) -> Result<Pool> {
         let inner = self.inner.clone();
-        let name = blocking("rados_pool_reverse_lookup", move || {
-            let mut buf = [0u8; POOL_NAME_MAX_BYTES];
-            // SAFETY: the handle is live and connected, and `buf` is writable for the length passed.
-            let rc = unsafe {
-                sys::rados_pool_reverse_lookup(inner.raw(), id, buf.as_mut_ptr().cast(), buf.len())
-            };
-            check("rados_pool_reverse_lookup", &id.to_string(), rc)?;
-            crate::cluster::text(&buf)
-                .ok_or_else(|| Error::Malformed { object: id.to_string(), what: "pool name" })
-        })
+        let name = blocking(
+            Service::Lookup(self.instance_id(), id.to_string()),
+            "rados_pool_reverse_lookup",
+            move || {
+                let mut buf = [0u8; POOL_NAME_MAX_BYTES];
+                // SAFETY: the handle is live and connected, and `buf` is writable for the length passed.
+                let rc = unsafe {
+                    sys::rados_pool_reverse_lookup(inner.raw(), id, buf.as_mut_ptr().cast(), buf.len())
+                };
+                check("rados_pool_reverse_lookup", &id.to_string(), rc)?;
+                crate::cluster::text(&buf)
+                    .ok_or_else(|| Error::Malformed { object: id.to_string(), what: "pool name" })
+            },
+        )
         .await?;
         let pool = self.pool(&name, namespace).await?;
         // Another pool may have taken the name between the two calls.

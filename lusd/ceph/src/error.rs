@@ -1,9 +1,6 @@
 //! Errors of control-path calls. The data path uses smaller types: [`SubmitError`](crate::SubmitError) and [`Errno`].
 
-use lusd_common::crash_context;
-
 use crate::Errno;
-use crate::pending::Pending;
 
 /// Result of a control call.
 pub type Result<T> = std::result::Result<T, Error>;
@@ -158,31 +155,6 @@ impl Error {
 /// Turns the return code of `op` into a result.
 pub(crate) fn check(op: &'static str, object: &str, rc: i32) -> Result<u32> {
     crate::checked(rc).map_err(|errno| Error::Os { op, object: object.to_owned(), errno })
-}
-
-/// Runs a blocking call on tokio's blocking threads. The call runs to completion even if the future is dropped.
-///
-/// # Panics
-/// Outside a tokio runtime.
-pub(crate) async fn blocking<T: Send + 'static>(
-    op: &'static str,
-    call: impl FnOnce() -> Result<T> + Send + 'static,
-) -> Result<T> {
-    let _pending = Pending::begin(op);
-    blocking_untracked(op, call).await
-}
-
-/// Like [`blocking`], for a call that has a timeout of its own.
-pub(crate) async fn blocking_untracked<T: Send + 'static>(
-    op: &'static str,
-    call: impl FnOnce() -> Result<T> + Send + 'static,
-) -> Result<T> {
-    let lu = crash_context::lu();
-    match tokio::task::spawn_blocking(move || crash_context::call_for(lu, call)).await {
-        Ok(result) => result,
-        Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
-        Err(_) => Err(Error::Shutdown { op }),
-    }
 }
 
 /// Converts a name or value to a C string. `what` names the argument in the error.

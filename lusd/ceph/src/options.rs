@@ -115,6 +115,15 @@ impl ClusterOptions {
         self.option("rados_osd_op_timeout", "0").option("rados_mon_op_timeout", "0")
     }
 
+    /// Makes librados end each request, and the connection attempt, after `timeout`. For a trial client, which a call
+    /// that its caller has abandoned would otherwise keep alive with all its threads.
+    #[must_use]
+    pub fn with_timeouts(self, timeout: std::time::Duration) -> ClusterOptions {
+        ["client_mount_timeout", "rados_mon_op_timeout", "rados_osd_op_timeout"]
+            .into_iter()
+            .fold(self, |options, name| options.option(name, timeout.as_secs().to_string()))
+    }
+
     /// Tunes the client for the data path: librados gets `threads` callback threads and `threads` messenger threads
     /// (Ceph's defaults are 2 and 3).
     ///

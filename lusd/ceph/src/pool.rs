@@ -14,8 +14,8 @@ use crate::{
     ClientAddr, Cluster, Errno, Error, ReadOp, ReadReply, Result, Snapshot, WriteOp, aio,
     cluster::nul_separated,
     dropped::Probing,
-    error::{blocking, check, cstring, name_cstring},
-    pool_limit::blocking_in,
+    error::{check, cstring, name_cstring},
+    pool_limit::{Service, blocking, blocking_in},
     request::{Access, READ, WRITE},
 };
 
@@ -88,7 +88,7 @@ impl Pool {
         let c_name = name_cstring("pool name", &name)?;
         let namespace = namespace.unwrap_or_default();
         let c_namespace = cstring("namespace", &namespace)?;
-        blocking("rados_ioctx_create", move || {
+        blocking(Service::Lookup(cluster.instance_id(), name.clone()), "rados_ioctx_create", move || {
             let mut io: sys::rados_ioctx_t = ptr::null_mut();
             // SAFETY: the handle is live and connected, the name is NUL-terminated, and `io` is a valid out pointer.
             let rc = unsafe { sys::rados_ioctx_create(cluster.inner.raw(), c_name.as_ptr(), &mut io) };
@@ -134,8 +134,8 @@ impl Pool {
         &self.inner.cluster
     }
 
-    /// Runs a write operation and returns the object's new version. Once started, the operation runs to completion even
-    /// if the future is dropped.
+    /// Runs a write operation and returns the object's new version. If the future is dropped, the outcome is
+    /// unknown: librados forgets the operation, but an OSD may still execute it.
     ///
     /// # Errors
     /// The error of a failed step (see [`WriteOp`]), or any RADOS error. [`Errno::ETIMEDOUT`] means that the outcome is

@@ -1,22 +1,57 @@
-//! Per-pool concurrency limit for blocking calls that wait on OSDs.
+//! Limits the blocking calls that wait for each of Ceph's services.
 //!
-//! Tokio has 512 blocking threads. While a pool hangs, every call on it occupies one, possibly for hours. Calls beyond
-//! the limit wait without a thread, so calls to other pools and to the monitors keep working.
+//! A blocking call cannot be cancelled, so it keeps one of tokio's 512 blocking threads after its caller has timed out,
+//! possibly for hours. Every such call therefore names its [`Service`], and holds one of that service's permits until it
+//! returns. Further calls wait without a thread and leave nothing behind, and calls to other services keep working.
 
 use std::collections::HashMap;
 use std::hash::Hash;
 use std::sync::{Arc, LazyLock};
 
+use lusd_common::crash_context;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::error::blocking;
+use crate::pending::Pending;
 use crate::{Error, Result};
 
 /// Maximum number of concurrent blocking calls per pool, across all clients in this process.
 const CALLS_PER_POOL: usize = 64;
 
-static SEMAPHORES: LazyLock<PoolSemaphores<i64>> = LazyLock::new(|| PoolSemaphores::new(CALLS_PER_POOL));
+static SEMAPHORES: LazyLock<PoolSemaphores<Service>> = LazyLock::new(|| PoolSemaphores::new(CALLS_PER_POOL));
+
+/// What a blocking call may wait for. A `u64` is the [ID](crate::Cluster::instance_id) of a client, because one client
+/// can lose the monitors while others have them.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum Service {
+    /// The OSDs of the pool with this ID.
+    Pool(i64),
+    /// The monitors, for a command.
+    Monitors(u64),
+    /// The monitors, for the newest OSD map.
+    OsdMap(u64),
+    /// The lookup of a pool by this name or ID. It waits for the monitors only if the client does not know the pool.
+    Lookup(u64, String),
+    /// The manager, for a command that the monitors forward.
+    Manager(u64),
+    /// The configuration files, the name server and the monitors, for a new client.
+    Connect,
+}
+
+impl Service {
+    /// The number of calls that may wait for the service at once.
+    fn permits(&self) -> usize {
+        match self {
+            Self::Pool(_) => CALLS_PER_POOL,
+            // A failover blocklists all clients of the dead daemons at once.
+            Self::Monitors(_) => 32,
+            // A daemon connects all its clients at once.
+            Self::Connect => 16,
+            Self::Lookup(..) | Self::Manager(_) => 8,
+            Self::OsdMap(_) => 4,
+        }
+    }
+}
 
 /// One semaphore for each pool, so that a hung pool uses up only its own permits. `K` identifies a pool.
 #[derive(Debug)]
@@ -43,42 +78,63 @@ impl<K: Eq + Hash> PoolSemaphores<K> {
 
     /// The semaphore of `pool`.
     pub fn of(&self, pool: K) -> Arc<Semaphore> {
+        self.with_permits(pool, self.permits)
+    }
+
+    fn with_permits(&self, pool: K, permits: usize) -> Arc<Semaphore> {
         let mut pools = self.pools.lock();
         // Drop unused semaphores. Pool names may come from external requests, so the table could otherwise grow without
         // bound.
         pools.retain(|_, semaphore| Arc::strong_count(semaphore) > 1);
-        pools.entry(pool).or_insert_with(|| Arc::new(Semaphore::new(self.permits))).clone()
+        pools.entry(pool).or_insert_with(|| Arc::new(Semaphore::new(permits))).clone()
     }
 }
 
-/// Like [`blocking`], but subject to the concurrency limit of the pool with id `pool`.
+/// Runs a blocking call on tokio's blocking threads. Once started, it runs to completion even if the future is dropped.
+///
+/// # Panics
+/// Outside a tokio runtime.
+pub(crate) async fn blocking<T: Send + 'static>(
+    service: Service,
+    op: &'static str,
+    call: impl FnOnce() -> Result<T> + Send + 'static,
+) -> Result<T> {
+    let _pending = Pending::begin(op);
+    blocking_with(permit(service, op).await?, op, call).await
+}
+
+/// Like [`blocking`], for a call that waits for the pool with the ID `pool`.
 pub(crate) async fn blocking_in<T: Send + 'static>(
     pool: i64,
     op: &'static str,
     call: impl FnOnce() -> Result<T> + Send + 'static,
 ) -> Result<T> {
-    let _pending = crate::pending::Pending::begin(op);
-    blocking_with(permit(pool, op).await?, op, call).await
+    blocking(Service::Pool(pool), op, call).await
 }
 
-/// Waits for a permit to make a blocking call in `pool`.
-pub(crate) async fn permit(pool: i64, op: &'static str) -> Result<OwnedSemaphorePermit> {
+/// Waits for a permit to make a blocking call to `service`.
+pub(crate) async fn permit(service: Service, op: &'static str) -> Result<OwnedSemaphorePermit> {
+    let permits = service.permits();
     // The semaphore is never closed.
-    SEMAPHORES.of(pool).acquire_owned().await.map_err(|_| Error::Shutdown { op })
+    SEMAPHORES.with_permits(service, permits).acquire_owned().await.map_err(|_| Error::Shutdown { op })
 }
 
-/// Like [`blocking`], under a permit that the caller has acquired.
+/// Like [`blocking`], under a permit that the caller has acquired, and without a [`Pending`].
 pub(crate) async fn blocking_with<T: Send + 'static>(
     permit: OwnedSemaphorePermit,
     op: &'static str,
     call: impl FnOnce() -> Result<T> + Send + 'static,
 ) -> Result<T> {
-    blocking(op, move || {
-        // Hold the permit until the call returns, even if the future is dropped.
+    let lu = crash_context::lu();
+    let call = move || {
         let _permit = permit;
-        call()
-    })
-    .await
+        crash_context::call_for(lu, call)
+    };
+    match tokio::task::spawn_blocking(call).await {
+        Ok(result) => result,
+        Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
+        Err(_) => Err(Error::Shutdown { op }),
+    }
 }
 
 #[cfg(test)]

@@ -10,6 +10,7 @@ use lusd_ceph_sys as sys;
 use crate::aio::{self, Done, Request};
 use crate::dropped::{DETECTOR, Probing};
 use crate::pending::Pending;
+use crate::pool_limit::Service;
 use crate::raw_operation::{RawRead, RawWrite};
 use crate::{Errno, Error, Pool, ReadOp, Result, WriteOp, pool_limit};
 
@@ -42,21 +43,18 @@ impl Pool {
         }
     }
 
-    /// Awaits a request that must not be repeated.
+    /// Awaits a request that must not be repeated. A dropped or abandoned one is cancelled, because librados would keep
+    /// it, and resend it at the next change of its placement group.
     pub(crate) async fn await_once<S>(
         &self,
         op: &'static str,
         oid: &str,
         (access, probing): (Access, Probing),
-        mut request: Request<S>,
+        request: Request<S>,
     ) -> Result<Done<S>> {
-        let Some(done) = DETECTOR.unless_dropped(&mut request, probing, || self.probe(oid, access)).await
-        else {
-            // librados would otherwise resend the request at the next change of its placement group.
-            drop(request.cancel_on_drop());
-            return Err(dropped(op, oid));
-        };
-        done.ok_or(Error::Shutdown { op })
+        let done =
+            DETECTOR.unless_dropped(request.cancel_on_drop(), probing, || self.probe(oid, access)).await;
+        done.ok_or_else(|| dropped(op, oid))?.ok_or(Error::Shutdown { op })
     }
 
     /// Runs a blocking call that sends one request for `oid`. A dropped call cannot be cancelled, and keeps its thread.
@@ -69,7 +67,7 @@ impl Pool {
     ) -> Result<T> {
         let _pending = Pending::begin(op);
         // A call that still waits for its permit has not been sent, so probes would overtake it.
-        let permit = pool_limit::permit(self.id(), op).await?;
+        let permit = pool_limit::permit(Service::Pool(self.id()), op).await?;
         let call = pool_limit::blocking_with(permit, op, call);
         let result = DETECTOR.unless_dropped(call, Probing::Backoff, || self.probe(oid, access)).await;
         result.unwrap_or_else(|| Err(dropped(op, oid)))

@@ -105,27 +105,31 @@ async fn run(port: u16, health_checks: Arc<HealthChecks>, read: impl Fn() -> Str
     };
     health_checks.clear(Code::DaemonMetrics, &HealthSubject::Daemon);
     info!(port, "metrics for Prometheus");
-    serve(listener, Arc::new(Page { read: Arc::new(read), last: Mutex::default() })).await;
+    serve(listener, Arc::new(Page { read: Arc::new(read), last: Arc::default() })).await;
 }
 
 /// The metrics page, with a cache of its last rendering.
 struct Page {
     read: Arc<dyn Fn() -> String + Send + Sync>,
-    last: Mutex<Option<(Instant, Bytes)>>,
+    last: Arc<Mutex<Option<(Instant, Bytes)>>>,
 }
 
 impl Page {
     async fn text(&self) -> Bytes {
-        let mut last = self.last.lock().await;
+        let mut last = self.last.clone().lock_owned().await;
         if let Some((at, text)) = &*last
             && at.elapsed() < CACHE_TTL
         {
             return text.clone();
         }
         let read = self.read.clone();
-        let text = Bytes::from(tokio::task::spawn_blocking(move || read()).await.unwrap_or_default());
-        *last = Some((Instant::now(), text.clone()));
-        text
+        // The thread keeps the lock, so a client that disconnects leaves only one rendering behind.
+        let render = move || {
+            let text = Bytes::from(read());
+            *last = Some((Instant::now(), text.clone()));
+            text
+        };
+        tokio::task::spawn_blocking(render).await.unwrap_or_default()
     }
 
     async fn answer(&self, request: Request<Incoming>) -> Response<Full<Bytes>> {
@@ -200,7 +204,7 @@ mod tests {
         let listener = listen(0).unwrap();
         let port = listener.local_addr().unwrap().port();
         let read = Arc::new(|| "up 1\n".to_owned());
-        let server = tokio::spawn(serve(listener, Arc::new(Page { read, last: Mutex::default() })));
+        let server = tokio::spawn(serve(listener, Arc::new(Page { read, last: Arc::default() })));
         let mut hanging = Vec::new();
         for _ in 0..CLIENTS_MAX {
             let mut stream = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
@@ -217,6 +221,24 @@ mod tests {
             ask(port, &format!("GET /{} HTTP/1.1\r\n\r\n", "x".repeat(BUFFER_BYTES))).await.contains(" 4")
         );
         server.abort();
+    }
+
+    #[tokio::test]
+    async fn abandoned_requests_share_one_rendering() {
+        let (release, released) = std::sync::mpsc::sync_channel::<()>(1);
+        let state = parking_lot::Mutex::new((released, 0));
+        let read = move || {
+            let mut state = state.lock();
+            let _ = state.0.recv();
+            state.1 += 1;
+            state.1.to_string()
+        };
+        let page = Page { read: Arc::new(read), last: Arc::default() };
+        for _ in 0..5 {
+            assert!(timeout(Duration::ZERO, page.text()).await.is_err());
+        }
+        drop(release);
+        assert_eq!(page.last.lock().await.as_ref().unwrap().1, "1");
     }
 
     #[tokio::test(start_paused = true)]

@@ -94,9 +94,7 @@ impl Reconnector {
     async fn try_new_client(&self, cause: &Cause) -> Result<Arc<LusMap>, StoreError> {
         let mut options = self.options.clone();
         if let Some(timeout) = cause.step_timeout {
-            for name in ["client_mount_timeout", "rados_mon_op_timeout", "rados_osd_op_timeout"] {
-                options = options.option(name, timeout.as_secs().to_string());
-            }
+            options = options.with_timeouts(timeout);
         }
         let read = async {
             let client = Cluster::connect(options).await?;

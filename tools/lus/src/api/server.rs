@@ -26,7 +26,7 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 use super::call::{self, RoutedRequest};
 use super::guard::{AuthError, Guard};
-use super::limit::{RADOS_REQUESTS_MAX, RequestLimiter};
+use super::limit::{Dependency, RADOS_REQUESTS_MAX, RequestLimiter};
 use super::request::{Fields, Method, parts};
 use super::response::ApiResponse;
 use super::{cinder, gwcli};
@@ -312,7 +312,9 @@ async fn discard_body(body: &mut Incoming) {
 async fn execute(shared: &Shared, routed: &RoutedRequest, fields: &Fields, peer: IpAddr) -> ApiResponse {
     let answer = match shared.limiter.acquire(routed.dependency(), QUEUE_TIMEOUT).await {
         Ok(_turn) => {
-            shared.session.follow_restore().await;
+            if routed.dependency() != Dependency::Nothing {
+                shared.session.follow_restore().await;
+            }
             let session = Arc::new(shared.session.for_request(super::side_effects::guard(fields)));
             let done = routed.execute(&session, fields).await;
             if done.is_ok() && routed.method == Method::Delete {

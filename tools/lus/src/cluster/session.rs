@@ -442,7 +442,8 @@ impl Session {
     /// Runs a Ceph manager command and returns its JSON output. Returns `None` if no manager responds or the client
     /// lacks the caps.
     pub(crate) async fn mgr_command(&self, prefix: &str) -> Option<Value> {
-        let answer = self.try_mon_command(&json!({"prefix": prefix, "format": "json"})).await?.ok()?;
+        let asked = self.cluster.mgr_command(json!({"prefix": prefix, "format": "json"}).to_string());
+        let (answer, _) = tokio::time::timeout(MANAGER_TIMEOUT, asked).await.ok()?.ok()?;
         serde_json::from_slice(&answer).ok()
     }
 

@@ -84,7 +84,7 @@ async fn until_wanted_pools_are_allowed(denied: &MissingCaps, options: &ClusterO
     while wanted.changed().await.is_ok() {
         let pools = wanted.borrow_and_update().clone();
         let trial = async {
-            let client = Cluster::connect(options.clone()).await?;
+            let client = Cluster::connect(options.clone().with_timeouts(CAPS.interval)).await?;
             let mut tried = Ok(());
             for pool in &pools {
                 tried = tried.and(probe::pool(&client, pool).await);
@@ -130,7 +130,7 @@ async fn until_denied_pool_is_allowed(
 
 async fn may_use(options: ClusterOptions, lu: Arc<Lu>) -> Result<(), probe::ProbeError> {
     // The probe also checks librbd's options, so connect with the same options as a client for image I/O.
-    let client = Cluster::connect(options.for_images()).await?;
+    let client = Cluster::connect(options.for_images().with_timeouts(CAPS.interval)).await?;
     let used = probe::disk(&client, &lu).await;
     client.shutdown().await;
     used
