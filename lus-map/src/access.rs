@@ -15,6 +15,7 @@ pub mod obsolescence;
 mod reinstate;
 mod remedy;
 mod remembered;
+mod replacement;
 mod revocation;
 mod routes;
 mod rules;

@@ -9,11 +9,14 @@
 //! An interruption can therefore only leave a removal for an entry that exists, as can a restore. It is ignored,
 //! and the entry's next removal replaces it.
 
+mod pairs;
 mod renames;
 mod wire;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+pub(super) use self::pairs::Pair;
+pub(super) use self::renames::RENAME_WINDOW;
 use super::entry::DiskIndex;
 use super::routes::{Route, Routes};
 use super::{Access, Disk, Entry, Rules};
@@ -39,6 +42,7 @@ pub struct Remembered {
     /// Counts the writes of the object.
     pub version: u64,
     entries: BTreeMap<Entry, Removal>,
+    pairs: BTreeMap<Pair, Timestamp>,
 }
 
 /// The removal of one entry.
@@ -86,6 +90,21 @@ impl Remembered {
     /// Keeps the entries for which `keep` returns true. It may change their rules.
     pub fn retain(&mut self, mut keep: impl FnMut(&Entry, &mut Rules) -> bool) {
         self.entries.retain(|entry, it| keep(entry, &mut it.rules));
+    }
+
+    /// Gives the name `new` in `target` the remembered mappings of the host `old`. Those stay too, in case the old name
+    /// returns. A read-only mode that `new` has had itself stays.
+    pub fn copy_mappings(&mut self, target: &Iqn, (old, new): (&Iqn, &Iqn)) {
+        for (entry, removal) in self.entries.clone() {
+            if let Entry::Mapping(of, Some(host), disk) = entry
+                && (&of, &host) == (target, old)
+                && !removal.rules.is_empty()
+            {
+                // The copy must be later than any entry that the new name has for that disk.
+                let copy = Removal { version: self.version, ..removal };
+                self.entries.insert(Entry::Mapping(of, Some(new.clone()), disk), copy);
+            }
+        }
     }
 
     /// Forgets a disk whose image is deleted, and its mappings.

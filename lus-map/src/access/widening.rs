@@ -33,7 +33,7 @@ pub struct Ended {
     pub is_foreign: bool,
     /// Whether the restriction is foreign, and so unlikely to be wanted that its end is only reported.
     pub is_waived: bool,
-    /// Whether only the times of a removal and a creation suggest that the two targets are one.
+    /// Whether only the circumstances of a removal and a creation suggest that the two entries are one.
     pub is_guessed: bool,
 }
 
@@ -131,12 +131,12 @@ pub fn ended(before: &Access<'_>, after: &Access<'_>, remembered: &Remembered) -
     found
 }
 
-fn login_entry((target, host): Audience<'_>) -> Entry {
+pub(super) fn login_entry((target, host): Audience<'_>) -> Entry {
     host.map_or_else(|| Entry::Target(target.clone()), |host| Entry::Host(target.clone(), host.clone()))
 }
 
 /// Whether `rules` have networks of their own in the place of `restriction`.
-fn replaces(rules: &Rules, restriction: &Restriction) -> bool {
+pub(super) fn replaces(rules: &Rules, restriction: &Restriction) -> bool {
     match restriction {
         Restriction::Sources(_) => !rules.sources.is_empty(),
         Restriction::Portals(_) => !rules.portals.is_empty(),

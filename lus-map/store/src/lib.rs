@@ -57,6 +57,7 @@ pub use event_archive::ARCHIVED_MAX;
 pub use hazard::describe_hazard;
 pub use lease::{Acquisition, LeaseSnapshot, Renewal};
 pub use logins::LoginStore;
+pub use notices::Notice;
 pub use objects::{
     Acknowledge, Boxed, NotifyReply, ObjectEvent, ObjectWatch, Objects, OmapRange, Read, ReadReply, Write,
 };

@@ -132,6 +132,8 @@ CAUSES = (
     Cause("LUS_SCHEDULE_RETENTION", "a client keeps an expired snapshot open", "qa/checks/snapshot-retention", "idle_reader"),
     Cause("LUS_SNAPSHOT_LEFTOVER", "a member of an interrupted snapshot is released", SNAPSHOTS, "killed_command"),
     Cause("LUS_RESTRICTION_DROPPED", "a target is renamed before it has hosts", "qa/checks/renames", "target_without_hosts"),
+    Cause("LUS_RESTRICTION_DROPPED", "a host is replaced by another", "qa/checks/renames", "renamed_hosts"),
+    Cause("LUS_RESTRICTION_DROPPED", "a disk with a schedule is removed", "qa/checks/renames", "groups_and_schedules"),
     Cause("LUS_RESTRICTION_DROPPED", "an empty group is removed", "qa/checks/renames", "groups"),
     Cause("LUS_HOST_TWICE", "from two addresses", DISKS, "hosts_misconfigured"),
     Cause("LUS_HOST_TWICE", "from behind one address", DISKS, "hosts_misconfigured"),

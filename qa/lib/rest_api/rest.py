@@ -58,9 +58,11 @@ class Api:
         qa.require(done.returncode != 0, f"lus api starts with {words}")
         return done.stderr
 
-    def ask(self, method: str, path: str, *, user: str | None = f"{USER}:{PASSWORD}", **fields: str) -> tuple[int, dict[str, Any]]:
+    def ask(self, method: str, path: str, *, user: str | None = f"{USER}:{PASSWORD}", agent: str | None = None, **fields: str) -> tuple[int, dict[str, Any]]:
         """Status and JSON of an answer; the certificate is looked at."""
         headers = {"Authorization": f"Basic {b64encode(user.encode()).decode()}"} if user else {}
+        if agent:
+            headers["User-Agent"] = agent
         data = urllib.parse.urlencode(fields).encode() if fields else None
         request = urllib.request.Request(f"{self.url}/api{path}", data, headers, method=method)
         try:

@@ -4,6 +4,7 @@ pub(crate) mod caps;
 pub(crate) mod commit;
 pub(crate) mod daemon_reports;
 pub(crate) mod daemons;
+pub(crate) mod dropped;
 pub(crate) mod facts;
 pub(crate) mod image;
 pub(crate) mod mirror;

@@ -13,7 +13,7 @@ use crate::value::id::Iqn;
 use crate::value::time::Timestamp;
 
 /// Maximum time between the two halves of a rename. It allows for a slow cluster, and for the clocks of two API instances.
-const RENAME_WINDOW: Duration = Duration::from_secs(300);
+pub(in crate::access) const RENAME_WINDOW: Duration = Duration::from_secs(300);
 
 impl Removal {
     fn may_be_renamed_to(&self, target: &Target) -> bool {
@@ -36,7 +36,7 @@ impl Remembered {
                 .iter()
                 .filter(|(entry, _)| entry.target() == Some(&target.iqn) && entry.disk().is_none());
             let is_restricted =
-                logins.any(|(_, it)| it.rules.restrictions().any(|it| it.is_lost_in_rename()));
+                logins.any(|(_, it)| it.rules.restrictions().any(|it| it.is_hidden_from_clients()));
             drop(logins);
             if is_restricted && after.map.target(&target.iqn).is_none() {
                 let plain = Removal::new(Rules::default(), now, self.version);
@@ -73,7 +73,12 @@ impl Remembered {
 }
 
 impl Restriction {
-    /// Whether the restriction rejects requests, and an API client cannot set it again. Clients do set secrets.
+    /// Whether an API client neither shows the restriction nor can set it again. Clients do set secrets, and open targets.
+    pub(in crate::access) fn is_hidden_from_clients(&self) -> bool {
+        !matches!(self, Self::Key | Self::HostList)
+    }
+
+    /// Whether the restriction rejects requests, and an API client cannot set it again.
     pub(in crate::access) fn is_lost_in_rename(&self) -> bool {
         self.denies() && *self != Self::Key
     }

@@ -23,7 +23,8 @@ const ACK_EXAMPLES: &str = "\
 Examples:
     lus restriction ack --target iqn.2026-11.com.example:store
 
-First read the lines of LUS_RESTRICTION_DROPPED in lus health detail, and set the restrictions that should still apply.";
+First read the lines of LUS_RESTRICTION_DROPPED in lus health detail, and set the restrictions that should still apply. \
+LUS does not warn again that the same host or target lacks the same restriction.";
 
 const COLUMNS: [Column; 5] = [
     ("TARGET", Align::Left),

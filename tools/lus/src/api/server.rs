@@ -208,7 +208,7 @@ async fn handle_request(
     }
     // Run in a separate task, so that a broken connection cannot cancel a change halfway.
     let work = tokio::spawn(async move {
-        let mut answer = execute(&shared, &routed, &fields, peer).await;
+        let mut answer = execute(&shared, &routed, &fields, peer, is_cinder).await;
         if is_gwcli && routed.method == Method::Get && answer.status == StatusCode::OK {
             gwcli::adapt(routed.call, &mut answer.json);
         }
@@ -309,13 +309,19 @@ async fn discard_body(body: &mut Incoming) {
 
 /// Executes a request once the concurrency limiter admits it, and logs it unless it is a GET. Forms are never logged,
 /// because they contain secrets.
-async fn execute(shared: &Shared, routed: &RoutedRequest, fields: &Fields, peer: IpAddr) -> ApiResponse {
+async fn execute(
+    shared: &Shared,
+    routed: &RoutedRequest,
+    fields: &Fields,
+    peer: IpAddr,
+    is_cinder: bool,
+) -> ApiResponse {
     let answer = match shared.limiter.acquire(routed.dependency(), QUEUE_TIMEOUT).await {
         Ok(_turn) => {
             if routed.dependency() != Dependency::Nothing {
                 shared.session.follow_restore().await;
             }
-            let session = Arc::new(shared.session.for_request(super::side_effects::guard(fields)));
+            let session = Arc::new(shared.session.for_request(super::side_effects::guard(fields, is_cinder)));
             let done = routed.execute(&session, fields).await;
             if done.is_ok() && routed.method == Method::Delete {
                 session.confirm_earlier_changes().await;

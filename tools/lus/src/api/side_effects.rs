@@ -7,9 +7,9 @@ use lusd_ceph::Errno;
 
 use super::request::Fields;
 use crate::cli::error::{Failure, Result};
-use crate::cluster::commit::OnEnd;
-use crate::cluster::protection;
+use crate::cluster::commit::{ApiGuard, OnEnd};
 use crate::cluster::session::Session;
+use crate::cluster::{dropped, protection};
 
 /// The request field that confirms the side effects.
 const REALLY: &str = "yes_i_really_mean_it";
@@ -20,9 +20,12 @@ fn is_confirmed(fields: &Fields) -> bool {
     fields.flag(REALLY) == Ok(Some(true))
 }
 
-/// The guard for the map changes of a request.
-pub(super) fn guard(fields: &Fields) -> OnEnd {
-    OnEnd::Reinstate(if is_confirmed(fields) { |_| Ok(()) } else { check })
+/// The guard for the map changes of a request. Cinder removes and adds nodes and disks all the time, and edits none.
+pub(super) fn guard(fields: &Fields, is_cinder: bool) -> OnEnd {
+    OnEnd::Reinstate(match is_confirmed(fields) {
+        true => ApiGuard { check: |_| Ok(()), may_be_edit: false },
+        false => ApiGuard { check, may_be_edit: !is_cinder },
+    })
 }
 
 fn check(ended: &[Ended]) -> Result<()> {
@@ -60,33 +63,23 @@ pub(super) async fn check_host_removal(
     refuse(protection::list(HEADING, widenings(&before, &after, &Remembered::default())))
 }
 
-/// Has health report the removal of a restricted host group without members, which may be the first half of its rename.
-/// Otherwise the restrictions stay with the members. Returns the warning.
+/// Has health report the removal of a restricted host group, which may be one half of its rename. Returns the warning.
 ///
 /// # Errors
-/// The warning cannot be stored.
+/// The warning cannot be stored, and no member keeps the restrictions.
 pub(super) async fn report_group_removal(
     session: &Session,
     (target, name): (&Iqn, &GroupName),
     fields: &Fields,
 ) -> Result<Option<String>> {
     let Some(map) = session.map_if_any().await?.filter(|_| !is_confirmed(fields)) else { return Ok(None) };
-    let Some(group) = map.group(target, name).filter(|_| map.members(target, name).next().is_none()) else {
-        return Ok(None);
-    };
-    let read_only = group.luns.iter().filter(|it| it.read_only).filter_map(|it| map.lu(&it.lu));
-    let read_only = read_only.map(|lu| format!("the read-only mapping of {}", lu.name()));
-    let portals =
-        (!group.portals.is_empty()).then(|| format!("the {}", Restriction::Portals(group.portals.clone())));
-    let lost = Vec::from_iter(read_only.chain(portals)).join(", ");
-    if lost.is_empty() {
-        return Ok(None);
+    let Some(notice) = dropped::of_group(&map, (target, name)) else { return Ok(None) };
+    let notices = std::slice::from_ref(&notice);
+    match map.members(target, name).next() {
+        Some(_) => drop(dropped::store_or_log(session, notices).await),
+        None => dropped::require_stored(session, notices).await?,
     }
-    let problem = format!(
-        "the REST API has removed host group '{name}' of target '{target}' with {lost}; if it was renamed, restrict the new \
-         group with lus lun map --group NEW --replace --read-only, or lus host group portals"
-    );
-    protection::report(session, target, &format!("group {name}"), &problem).await.map(Some)
+    Ok(Some(notice.text))
 }
 
 fn refuse(list: Option<String>) -> Result<()> {

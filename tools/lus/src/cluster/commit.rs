@@ -19,9 +19,9 @@ use lus_map::{
 use lus_map_store::{Commit, StoreError, Updated};
 use lusd_ceph::Errno;
 
-use super::protection;
 use super::session::Session;
 use super::stored_chap::uses_stored_chap;
+use super::{dropped, protection};
 use crate::access::auth;
 use crate::cli::error::{Failure, Result};
 use crate::cli::output::{count, first_few, print_stderr};
@@ -36,10 +36,19 @@ const BACKOFF_STEP: Duration = Duration::from_millis(2);
 pub(crate) enum OnEnd {
     /// The message names the restriction.
     Name,
-    /// A returning host or disk gets it back. The function can refuse the change for the restrictions that still end.
-    Reinstate(fn(&[Ended]) -> Result<()>),
+    /// A returning host or disk gets it back.
+    Reinstate(ApiGuard),
     /// The change removes a disk whose image is deleted. That disk cannot return, so nothing is remembered.
     Forget,
+}
+
+/// How a request of the REST API treats the restrictions that do not return.
+#[derive(Clone, Copy)]
+pub(crate) struct ApiGuard {
+    /// Can refuse the change for the restrictions that still end.
+    pub(crate) check: fn(&[Ended]) -> Result<()>,
+    /// Whether the request may be one step of an edit, so that health warns of the restrictions that the edit drops.
+    pub(crate) may_be_edit: bool,
 }
 
 /// Commits the change that `intent` makes of the latest map. Also returns that map.
@@ -90,7 +99,7 @@ impl Attempt<'_> {
         let mut remembered = stored.clone().unwrap_or_default();
         let (old, mut after) = (Access::new(self.before, secrets.as_ref()), self.after()?);
         let mut ends = ended(&old, &Access::new(&after, secrets.as_ref()), &remembered);
-        if let (OnEnd::Reinstate(check), false) = (on_end, ends.is_empty()) {
+        if let (OnEnd::Reinstate(ApiGuard { check, .. }), false) = (on_end, ends.is_empty()) {
             ends = self.reinstate(&old, secrets.as_ref(), &remembered, &ends, check).await?;
             after = self.after()?;
         }
@@ -103,6 +112,12 @@ impl Attempt<'_> {
         self.lock_placeholders().await?;
         self.notes.extend(protection::warning(&ends, self.before, &after));
         let new = Access::new(&after, secrets.as_ref());
+        let mut notices = Vec::new();
+        if matches!(on_end, OnEnd::Reinstate(ApiGuard { may_be_edit: true, .. })) {
+            notices = dropped::of_removals(self.before, &after);
+            let replaced = remembered.note_replacements(&old, &new, self.increment.origin.when);
+            notices.extend(replaced.iter().map(|end| dropped::of_guess(end, &after)));
+        }
         if let Some(stored) = stored {
             let evicted = remembered.add_removals(&old, &new, self.increment.origin.when);
             if matches!(on_end, OnEnd::Reinstate(_)) {
@@ -124,6 +139,7 @@ impl Attempt<'_> {
                 }
             }
         }
+        self.notes.extend(dropped::store_or_log(self.session, &notices).await);
         let Commit::Committed(done) = store.commit(self.before, &self.increment).await? else {
             return Ok(None);
         };
@@ -209,9 +225,9 @@ impl Attempt<'_> {
         check(&left).map_err(|failure| {
             Failure::new(failure.errno, failure.message + &protection::ways_out(&left, self.before))
         })?;
-        for end in left.iter().filter(|it| it.is_guessed && !it.is_covered) {
-            protection::report_possible_rename(self.session, end, self.before).await?;
-        }
+        let guessed = left.iter().filter(|it| it.is_guessed && !it.is_covered);
+        let notices = Vec::from_iter(guessed.map(|end| dropped::of_guess(end, self.before)));
+        dropped::require_stored(self.session, &notices).await?;
         self.notes.extend(protection::kept(ends.iter().filter(|it| !left.contains(it)), &self.after()?));
         if next.is_some() {
             self.session.change_secrets(with_keys).await?;

@@ -7,8 +7,6 @@ use std::mem::discriminant;
 use lus_map::access::Ended;
 use lus_map::{Iqn, LusMap, SnapshotScope, command};
 
-use super::session::Session;
-use crate::cli::error::{Failure, Result};
 use crate::cli::output::first_few;
 
 /// Maximum number of commands that one piece of advice lists.
@@ -62,39 +60,6 @@ pub(crate) fn ways_out(ended: &[Ended], map: &LusMap) -> String {
     let removed = foreign().filter_map(|it| it.entry.target()).filter(|target| map.target(target).is_none());
     let forget = removed.map(|target| command!("lus restriction rm --target {}", target));
     commands_to_set(foreign(), map) + &commands("if the removed target is unrelated, run", forget.collect())
-}
-
-/// Has health report `problem` until an administrator acknowledges it. Returns the full text.
-///
-/// # Errors
-/// The notice cannot be stored. The request must then fail, because nobody would learn of its effect.
-pub(crate) async fn report(session: &Session, target: &Iqn, subject: &str, problem: &str) -> Result<String> {
-    let text =
-        format!("{problem}; to end this warning: {}", command!("lus restriction ack --target {}", target));
-    session.store().add_notice(target, subject, text.clone()).await.map_err(|error| {
-        let failure = Failure::from(error);
-        let why = format!(
-            "cannot store a warning of dropped restrictions, so make this change with lus: {}",
-            failure.message
-        );
-        Failure::new(failure.errno, why)
-    })?;
-    Ok(text)
-}
-
-/// [Reports](report) a restriction of a removed target that a new one lacks.
-///
-/// # Errors
-/// As [`report`].
-pub(crate) async fn report_possible_rename(session: &Session, end: &Ended, map: &LusMap) -> Result<()> {
-    let (Ended { entry, successor, restriction, .. }, Some(target)) = (end, end.successor.target()) else {
-        return Ok(());
-    };
-    let lacked = format!("the {restriction} of {entry}");
-    let remedy = end.command_to_set(map).map(|it| format!("; if it was renamed: {it}")).unwrap_or_default();
-    let problem =
-        format!("{successor} lacks {lacked}, which the REST API removed at about the same time{remedy}");
-    report(session, target, &lacked, &problem).await.map(drop)
 }
 
 /// Like [`list`], but begins on a new line, is cut, and is empty without any command.

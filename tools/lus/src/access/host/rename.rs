@@ -94,6 +94,7 @@ impl NewName {
             session.change_secrets(|stored| self.copy_keys(stored, target, old, session.now())).await?;
             session.await_secrets_on_old_daemons(&map).await?;
         }
+        let copied = session.store().edit_remembered(|all| all.copy_mappings(target, (old, new))).await;
         let changed = match session.change(rename).await {
             Ok(changed) => changed,
             Err(failure) => {
@@ -109,6 +110,9 @@ impl NewName {
             session.change_secrets(|stored| self.copy_keys(stored, target, old, session.now())).await?;
         }
         let mut notes = self.advice(&changed.map, target, old, &latest);
+        notes.extend(copied.err().map(|error| {
+            format!("the read-only modes of the host's unmapped disks may stay with the old name: {error}")
+        }));
         notes.extend(self.registrations(session, &changed.map, target, old).await);
         let reply = notes.into_iter().fold(changed.into_reply(), Reply::note);
         Ok(purge_and_advise(session, &old_subject, reply, None).await)
