@@ -8,7 +8,7 @@ use std::time::Duration;
 use clap::Subcommand;
 use lus_map::change::floating::{self, AddPortal};
 use lus_map::sessions::LiveSessions;
-use lus_map::{DaemonId, FloatingPortal, Location, LusMap, Network, PortalAddress};
+use lus_map::{DaemonId, Epoch, FloatingPortal, Location, LusMap, Network, PortalAddress};
 use lusd_ceph::Errno;
 use serde_json::{Value, json};
 use tokio::time::Instant;
@@ -66,6 +66,8 @@ const COLUMNS: [Column; 7] = [
 
 /// How long `add` and `move` wait for the portal to become active.
 const ACTIVATION_WAIT: Duration = Duration::from_secs(5);
+/// How long `move` waits for a portal that was never active. Its holder keeps probing while another machine has the address.
+const FIRST_ACTIVATION_WAIT: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Subcommands of `lus portal`.
@@ -170,7 +172,7 @@ async fn await_active(
     wanted: Option<&DaemonId>,
     changed: ChangeOutcome,
 ) -> Result<Reply> {
-    let (until, mut map) = (Instant::now() + ACTIVATION_WAIT, changed.map.clone());
+    let (start, mut map) = (Instant::now(), changed.map.clone());
     let note = loop {
         let Some(portal) = map.floating_portal(ip) else { break "the portal has been removed".to_owned() };
         if let Some(refused) = portal.refused.iter().find(|instance| Some(&instance.id) == wanted) {
@@ -183,7 +185,14 @@ async fn await_active(
         if map.daemons().all(|daemon| !daemon.state.is_up()) {
             break "the portal will be activated when a daemon is up".to_owned();
         }
-        if Instant::now() >= until {
+        if let Some(id) = wanted.filter(|_| portal.activated == Epoch(0)) {
+            if start.elapsed() >= FIRST_ACTIVATION_WAIT {
+                let why = format!(
+                    "lus.{id} has not activated portal {ip}, and keeps trying; another machine may have the address: see lus health detail"
+                );
+                return Err(Failure::new(Errno::EHOSTDOWN, why));
+            }
+        } else if start.elapsed() >= ACTIVATION_WAIT {
             break match map.portal_holder(portal) {
                 Some(holder) => format!("lus.{} has not activated it yet; see lus health detail", holder.id),
                 None => format!(
