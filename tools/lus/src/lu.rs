@@ -58,7 +58,7 @@ pub(crate) use shape::Shape;
 use clap::Subcommand;
 use lus_map::{DaemonId, LuName, change};
 
-use crate::cli::error::Result;
+use crate::cli::error::{Kind, Result};
 use crate::cli::fail_if_exists::FailIfExists;
 use crate::cli::limits::LimitArgs;
 use crate::cli::options::{Really, Switch, daemon_id};
@@ -526,18 +526,25 @@ pub(crate) enum LuCommand {
 impl LuCommand {
     /// Runs the subcommand.
     pub(crate) async fn run(&self, session: &Session) -> Result<Reply> {
-        // The map records an absolute size, so that resuming the command does not add the difference twice.
-        let absolute = match self {
-            Self::Resize { lu, size, .. } if size.is_relative => {
-                let size = Box::pin(resize::grown_by(session, lu, size.size)).await?.into();
-                Some(Self::Resize { lu: lu.clone(), size, really: Really { yes: false } })
-            }
-            _ => None,
+        let Self::Resize { lu, size: NewSize { size: more, is_relative: true, .. }, .. } = self else {
+            return self.run_planned(session).await;
         };
-        let command = absolute.as_ref().unwrap_or(self);
-        match command.plan(session).await {
-            Some(plan) => operation::run(session, operation::Work::Command(command), plan).await,
-            None => Box::pin(command.execute(session)).await,
+        // The map records an absolute size, so that resuming the command does not add the difference twice. Each
+        // repetition means that another resize has finished.
+        loop {
+            let size = Box::pin(resize::grown_by(session, lu, *more)).await?;
+            let absolute = Self::Resize { lu: lu.clone(), size, really: Really { yes: false } };
+            match Box::pin(absolute.run_planned(session)).await {
+                Err(failure) if failure.kind == Kind::Resized => {}
+                done => return done,
+            }
+        }
+    }
+
+    async fn run_planned(&self, session: &Session) -> Result<Reply> {
+        match self.plan(session).await {
+            Some(plan) => operation::run(session, operation::Work::Command(self), plan).await,
+            None => Box::pin(self.execute(session)).await,
         }
     }
 
@@ -565,7 +572,7 @@ impl LuCommand {
             }
             Self::Migrate { lu, to: None, really, .. } => migrate::abort(session, lu, really.yes).await,
             Self::Unreserve { lu, really } => reservation::unreserve(session, lu, really.yes).await,
-            Self::Resize { lu, size, really } => resize::resize(session, lu, size.size, really.yes).await,
+            Self::Resize { lu, size, really } => resize::resize(session, lu, *size, really.yes).await,
             Self::Access { lu, access } => access::set(session, lu, *access).await,
             Self::Limit { lu, limits } => {
                 let wanted = limits.requested()?;

@@ -33,6 +33,8 @@ pub(crate) enum Kind {
     /// The command must be registered in the LUS map as a running operation before it may change an RBD image. The
     /// caller registers the command and runs it again.
     Unclaimed,
+    /// Another command has resized the disk since this one read its size. The caller computes the new size again.
+    Resized,
     /// No RBD image has the given name.
     NoSuchImage,
 }

@@ -29,6 +29,6 @@ pub(crate) fn is_given(matches: &ArgMatches) -> bool {
 pub(crate) fn ignore_missing(done: Result<Reply>) -> Result<Reply> {
     done.or_else(|failure| match failure.kind {
         Kind::Absent => Ok(Reply::done(format!("{}: nothing to do", failure.message))),
-        Kind::Other | Kind::Unclaimed | Kind::NoSuchImage => Err(failure),
+        Kind::Other | Kind::Unclaimed | Kind::Resized | Kind::NoSuchImage => Err(failure),
     })
 }

@@ -55,11 +55,13 @@ impl FromStr for Size {
 pub(crate) struct NewSize {
     pub(crate) size: Size,
     pub(crate) is_relative: bool,
+    /// The size from which this one was computed. It must still be the disk's size.
+    pub(crate) base: Option<Size>,
 }
 
 impl From<Size> for NewSize {
     fn from(size: Size) -> Self {
-        Self { size, is_relative: false }
+        Self { size, is_relative: false, base: None }
     }
 }
 
@@ -68,7 +70,7 @@ impl FromStr for NewSize {
 
     fn from_str(text: &str) -> Result<Self, BadSize> {
         let added = text.trim_start().strip_prefix('+');
-        Ok(Self { size: added.unwrap_or(text).parse()?, is_relative: added.is_some() })
+        Ok(Self { size: added.unwrap_or(text).parse()?, is_relative: added.is_some(), base: None })
     }
 }
 

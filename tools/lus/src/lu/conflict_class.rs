@@ -74,9 +74,12 @@ impl LuCommand {
                 Operation::AbortMigration,
                 with_confirmation(command!("lus lu migrate {} --abort", lu), really.yes),
             ),
-            Self::Resize { lu, size: NewSize { size, .. }, really } => {
-                let operation =
-                    if shrinks(session, lu, size.0).await { Operation::Shrink } else { Operation::Grow };
+            Self::Resize { lu, size: NewSize { size, base, .. }, really } => {
+                let operation = if base.is_none() && shrinks(session, lu, size.0).await {
+                    Operation::Shrink
+                } else {
+                    Operation::Grow
+                };
                 (lu, operation, with_confirmation(command!("lus lu resize {} {}B", lu, size.0), really.yes))
             }
             Self::Snap(SnapCommand::Create { lu, snapshot, .. }) => {
