@@ -56,8 +56,20 @@ fn syntax_error(text: &str, error: &ScanError) -> Error {
     let line = error.marker().line();
     let mut near = text.lines().skip(line.saturating_sub(1)).take(2);
     let has_tab = near.any(|text| text.trim_start_matches(' ').starts_with('\t'));
-    let hint = if has_tab { "; indent with spaces, not with tabs" } else { "" };
+    // The scanner takes such a line for a value, and fails only at the next line with a key.
+    let before = text.lines().zip(1..=line + 1).filter(|(text, _)| has_no_break_space(text)).last();
+    let hint = match before {
+        _ if has_tab => "; indent with spaces, not with tabs".to_owned(),
+        Some((_, at)) => format!("; line {at} has a no-break space: replace it with an ordinary one"),
+        None => String::new(),
+    };
     Error::invalid(line, format!("invalid YAML: {}{hint}", error.info()))
+}
+
+/// Whether the line has a no-break space where YAML needs an ordinary one.
+fn has_no_break_space(line: &str) -> bool {
+    let code = line.split('#').next().unwrap_or_default();
+    code.contains(":\u{a0}") || code.trim_start_matches([' ', '-']).starts_with('\u{a0}')
 }
 
 /// Splits text that is known to be valid JSON. `serde_json` alone gives neither lines nor the spelling of numbers.

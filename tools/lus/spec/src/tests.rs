@@ -183,6 +183,8 @@ fn spec_errors_include_the_line_number() {
     assert_error("disks:\n- a/a\n\0- a/b", "line 3: the file contains a NUL");
     assert_error("# nothing\n---\n", "line 1: the file is empty");
     assert_error(&format!("targets:\n- name: {STORE}\n  luns: [a/a]"), "line 3: no such disk a/a");
+    let space = parse("disks:\n  - name:\u{a0}a/a\n\n    size: 1G").unwrap_err().to_string();
+    assert!(space.contains("line 2 has a no-break space"), "{space}");
     let tab = parse("disks:\n\t- a/a\n\t- a/b").unwrap_err().to_string();
     assert!(tab.starts_with("line 2") && tab.ends_with("not with tabs"), "{tab}");
 }
