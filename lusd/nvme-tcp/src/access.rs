@@ -36,7 +36,9 @@ impl Hash for Path {
 pub(crate) enum Refusal {
     #[error("no such subsystem: lus target ls")]
     NoSubsystem,
-    #[error("the host is not allowed to access the subsystem: lus host add")]
+    #[error(
+        "the host is not allowed to access the subsystem: lus host add, or lus host rename if it had another name"
+    )]
     Host,
     #[error("the host is not allowed to use portal {0}: lus host portals")]
     Portal(SocketAddr),

@@ -87,7 +87,7 @@ fn daemon_stops_reporting_a_refused_login_once_the_address_rules_allow_its_sourc
     assert!(causes(&gateway)[0].ends_with("lus host allow"));
     publish("127.0.0.0/8", OUTSIDE);
     let left = causes(&gateway);
-    assert!(matches!(&left[..], [unknown] if unknown.ends_with("lus host add")), "{left:?}");
+    assert!(matches!(&left[..], [unknown] if unknown.contains("lus host add")), "{left:?}");
 }
 
 #[test]

@@ -36,7 +36,13 @@ fn repeatedly_refused_login_is_reported_with_its_cause_and_a_suggested_lus_comma
     gateway.publish([(TARGET.to_owned(), target_for_hosts(&[OTHER_HOST]))].into());
     fail_logins(TARGET);
     let no_target = "no such target: lus target ls";
-    assert_eq!(reported(), [no_target, "the host is not allowed to access the target: lus host add"]);
+    assert_eq!(
+        reported(),
+        [
+            no_target,
+            "the host is not allowed to access the target: lus host add, or lus host rename if it had another name"
+        ]
+    );
     let portals = [(HOST.to_owned(), vec!["192.0.2.0/24".parse().unwrap()])].into();
     gateway.publish([(TARGET.to_owned(), TargetView { portals, ..target_for_hosts(&[HOST]) })].into());
     fail_logins(TARGET);

@@ -227,7 +227,7 @@ impl Connection {
                 format!("the host is not allowed to use portal {portal}: lus host portals")
             }
             LoginStatus::AuthorizationFailure => {
-                "the host is not allowed to access the target: lus host add".to_owned()
+                "the host is not allowed to access the target: lus host add, or lus host rename if it had another name".to_owned()
             }
             LoginStatus::OutOfResources => {
                 let (health_checks, limits) = (&self.shard.service.health_checks, &self.service.limits);

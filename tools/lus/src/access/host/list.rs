@@ -72,6 +72,7 @@ struct Row<'a> {
     paths: HostPaths,
     /// The host's entry in the map.
     added: Option<&'a Host>,
+    is_admitted: bool,
     auth: Authentication,
 }
 
@@ -79,7 +80,8 @@ impl<'a> Row<'a> {
     fn new(map: &'a LusMap, secrets: &KnownSecrets, paths: HostPaths) -> Self {
         let initiator = paths.host.parse::<Iqn>().ok();
         let added = initiator.as_ref().and_then(|initiator| map.host(&paths.target, initiator));
-        Self { added, auth: secrets.of(map, &paths.target, initiator.as_ref()), paths }
+        let is_admitted = paths::is_admitted(map, &paths.target, &paths.host);
+        Self { added, is_admitted, auth: secrets.of(map, &paths.target, initiator.as_ref()), paths }
     }
 
     fn cells(&self, now: Timestamp) -> [Option<String>; COLUMNS.len()] {
@@ -88,7 +90,7 @@ impl<'a> Row<'a> {
         [
             Some(paths.host.clone()),
             Some(paths.luns.to_string()),
-            Some(self.auth.to_string()),
+            self.is_admitted.then(|| self.auth.to_string()),
             Some(paths.state.to_owned()),
             paths.since.or(paths.logged_out).map(|since| age(since, now)),
             (!daemons.is_empty()).then(|| daemons.join(",")),
@@ -109,6 +111,7 @@ impl<'a> Row<'a> {
     fn json(&self, map: &LusMap) -> Value {
         let mut json = json!(self.paths);
         json["auth"] = json!(self.auth);
+        json["admitted"] = json!(self.is_admitted);
         json["created"] = json!(self.added.map(|host| host.created));
         json["limits"] = json!(self.added.map(|host| host.limits).unwrap_or_default());
         let Some(host) = self.added else { return json };
@@ -164,12 +167,13 @@ fn age(then: Timestamp, now: Timestamp) -> String {
 #[cfg(test)]
 mod tests {
     use lus_map::change::group::{self, QuarantineContext};
+    use lus_map::change::lun::MapLun;
     use lus_map::change::portals::{RestrictionScope, bind};
-    use lus_map::{GroupName, Logins, change};
+    use lus_map::{Epoch, GroupName, Login, Logins, change};
 
     use super::*;
     use crate::cluster::daemon_reports::DaemonReports;
-    use crate::testing::{empty, then, with_daemon};
+    use crate::testing::{empty, then, with_daemon, with_lu};
 
     #[test]
     fn settings_appear_only_if_a_host_has_them() {
@@ -200,6 +204,29 @@ mod tests {
         assert_eq!((&json[0]["group"], &json[0]["portals"]), (&json!("esx"), &json!(["192.0.2.0/24"])));
         let fields = json[1].as_object().unwrap();
         assert!(!fields.contains_key("group") && !fields.contains_key("portals"), "{fields:?}");
+    }
+
+    #[test]
+    fn name_that_has_lost_its_access_shows_no_lun_and_no_authentication() {
+        let target: Iqn = "iqn.t".parse().unwrap();
+        let map = with_lu(&with_daemon(&empty(), "a", 1), 1);
+        let map = then(&map, |map, origin| change::target::create(map, origin, &target, false));
+        let (lu, mut logins) = ("rbd/1".parse().unwrap(), Logins::default());
+        let for_all =
+            MapLun { target: target.clone(), lu, lun: None, host: None, deleted: false, read_only: false };
+        let map = then(&map, |map, origin| change::lun::map(map, origin, &for_all, &logins));
+        let (initiator, daemon) = ("iqn.old".to_owned(), "a".parse().unwrap());
+        logins.insert(Login {
+            target: target.clone(),
+            initiator,
+            daemon,
+            since: Epoch(1),
+            when: Timestamp(0),
+        });
+        let paths = paths::host_paths(&map, &[target], &logins, &DaemonReports::default()).remove(0);
+        let row = Row::new(&map, &KnownSecrets::Read(None), paths);
+        assert_eq!(row.cells(Timestamp(0))[1..3], [Some("0".to_owned()), None]);
+        assert_eq!(row.json(&map)["admitted"], false);
     }
 
     #[test]

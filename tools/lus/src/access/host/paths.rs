@@ -137,10 +137,17 @@ pub(super) fn host_paths(
     each.map(|(target, host, logins)| seen(target, host, logins)).collect()
 }
 
+/// Whether `target` admits the name `host`, which may not be a valid IQN.
+pub(super) fn is_admitted(map: &LusMap, target: &Iqn, host: &str) -> bool {
+    host.parse()
+        .map_or_else(|_| map.target(target).is_some_and(|it| it.open), |host| map.admits(target, &host))
+}
+
 /// Counts the LUNs that a host sees. A target that is open to any initiator also admits hosts whose name is not a valid
 /// IQN; such a host sees only the LUNs that are mapped to all hosts.
 fn visible_luns(map: &LusMap, target: &Iqn, host: &str) -> usize {
     match host.parse::<Iqn>() {
+        _ if !is_admitted(map, target, host) => 0,
         Ok(host) => map.view(target, &host).count(),
         Err(_) => map.luns(target).filter(|mapping| mapping.host.is_none()).count(),
     }
