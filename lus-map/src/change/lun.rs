@@ -120,6 +120,15 @@ pub fn map(map: &LusMap, origin: &Origin, request: &MapLun, logins: &Logins) -> 
     )
 }
 
+/// The LUN under which all of `hosts` can share `lu`: the one that any of them has for it, or else one that is free for all.
+pub fn common_lun(map: &LusMap, target: &Iqn, lu: &LuName, hosts: &[Iqn], logins: &Logins) -> Option<Lun> {
+    let lu = map.lu_named(lu).filter(|_| !hosts.is_empty())?.id;
+    let meets = |mapping: &LunMapping| hosts.iter().any(|host| mapping.overlaps(Some(host)));
+    let present = map.luns(target).find(|mapping| mapping.lu == lu && meets(mapping));
+    let any = LunRequest { target, lu, lun: None, deleted: false };
+    present.map(|mapping| mapping.lun).or_else(|| choose(map, any, meets, &[], logins).ok())
+}
+
 /// The end of a message about the mapping of one host.
 fn for_host(host: Option<&Iqn>) -> String {
     host.map(|host| format!(" for host '{host}'")).unwrap_or_default()

@@ -42,7 +42,8 @@ The spellings of rbd work too: LU@SNAPSHOT, --size, --pool, --image and --snap f
 verbs list, remove, mv and revert.
 
 A command whose usage shows <lu>... or <initiator>... takes several names. It runs once for each, continues after a \
-failure, and exits with the code of the first one. With -f json, it prints one document for each name.
+failure, and exits with the code of the first one. With -f json, it prints one document for each name. Every option applies to every \
+name, so a line whose order suggests pairs, such as LU --host A LU --host B, is refused.
 
 Data goes to stdout (use -f json in scripts) and messages go to stderr. A failed command prints \
 `Error ENOENT: ...` and exits with that error number. Commands that create or set something \

@@ -47,12 +47,12 @@ use crate::daemons::init;
 fn main() -> ExitCode {
     let given: Vec<OsString> = std::env::args_os().map(strip_cr).collect();
     let root = args::command();
-    let given = spelling::translate(&root, given);
-    let words: Vec<String> = given.iter().skip(1).map(|word| word.to_string_lossy().into_owned()).collect();
     terminal::fit_output();
     if let Some(lines) = several::expand(&root, &given) {
         return lines.run(&root).unwrap_or_else(print_usage);
     }
+    let given = spelling::translate(&root, given);
+    let words: Vec<String> = given.iter().skip(1).map(|word| word.to_string_lossy().into_owned()).collect();
     let parsed = root
         .clone()
         .try_get_matches_from(given)

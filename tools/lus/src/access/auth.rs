@@ -270,7 +270,7 @@ async fn set(session: &Session, subject: Subject, name: &str, args: &SecretArgs)
         let needs_key = in_effect(&stored, &subject).is_some();
         withdrawn::confirm(&stored, &stored.set(&subject, chap.clone())?, needs_key, args.really)?;
     }
-    let shown = generated.then(|| show(&chap));
+    let shown = generated.then(|| show(&subject, &chap));
     let done = change_credentials(session, &subject, chap, !args.no_mutual).await?;
     Ok(match shown {
         Some(shown) => shown.note(done.joined_notes()),
@@ -443,7 +443,7 @@ pub(crate) async fn purge_and_advise(
 }
 
 /// Formats newly generated credentials. This is the only time they are printed.
-fn show(chap: &Chap) -> Reply {
+fn show(subject: &Subject, chap: &Chap) -> Reply {
     let text = |credentials: &Credentials| {
         let secret = String::from_utf8_lossy(credentials.secret().expose()).into_owned();
         (credentials.name().to_owned(), secret)
@@ -454,9 +454,12 @@ fn show(chap: &Chap) -> Reply {
     if let (Some(name), Some(secret)) = (&own_name, &own_secret) {
         plain += &format!("target:  {name} {secret}\n");
     }
-    let json = json!({
+    let mut json = json!({
         "name": name, "secret": secret, "mutual_name": own_name, "mutual_secret": own_secret
     });
+    if let Subject::Host(_, host) = subject {
+        json["host"] = json!(host);
+    }
     Reply::data(plain, json).note("each secret follows its name, and is printed only once")
 }
 
@@ -665,7 +668,7 @@ mod tests {
         let target = Some(Credentials::new("disk", secret(b"secret-of-disk")).unwrap());
         let initiator = Credentials::new("web1", secret(b"secret-of-host")).unwrap();
         let chap = Chap { initiator, target, changed: lus_map::Timestamp(0) };
-        let reply = format!("{:?}", show(&chap));
+        let reply = format!("{:?}", show(&Subject::Discovery, &chap));
         assert!(reply.contains("web1 secret-of-host") && reply.contains("disk secret-of-disk"), "{reply}");
     }
 

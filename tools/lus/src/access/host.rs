@@ -27,6 +27,7 @@ use crate::cli::error::{Failure, Result};
 use crate::cli::limits::LimitArgs;
 use crate::cli::options::Really;
 use crate::cli::output::{Reply, first_few};
+use crate::cli::several::pairs;
 use crate::cluster::session::Session;
 
 const ADD_EXAMPLES: &str = "\
@@ -59,7 +60,7 @@ Examples:
     lus host ls                             the hosts of all targets, with a column TARGET
 
 AUTH is none, chap, dhchap or tls. It adds mutual if the target also proves a secret, and shared if the secret is that of \
-the whole target. A locked host needs a new secret or key. AUTH is unknown if you may not read the secrets.
+the whole target. A locked host needs a new secret or key. AUTH is unknown if you may not read the secrets, and - for a name that the target does not admit.
 
 SINCE is the time since the host logged in or out, and DAEMONS are those that it is connected to. STATE is one of:
 
@@ -313,6 +314,11 @@ async fn forget(session: &Session, target: &Iqn, initiator: &str, really: bool) 
 
 /// Adds all hosts in one map change, or none.
 async fn add(session: &Session, target: &Iqn, hosts: &[Iqn]) -> Result<Reply> {
+    if let Some(name) = pairs::second_target(hosts)
+        && session.map_if_any().await?.is_some_and(|map| map.target(name).is_some())
+    {
+        return Err(Failure::invalid(pairs::target_among_hosts(name)));
+    }
     let add_all = |map: &LusMap, origin: &Origin| {
         let add_one = |map: &LusMap, origin: &Origin, host| change::host::add(map, origin, target, host);
         if let [host] = hosts {

@@ -4,6 +4,7 @@ mod attachment;
 pub(crate) mod list;
 mod volume;
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
@@ -70,6 +71,9 @@ pub(crate) enum LunCommand {
         /// devices for its previous disk
         #[arg(long = "yes-i-really-mean-it", requires = "lun")]
         deleted: bool,
+        /// All hosts of a line that repeats --host. They get the same LUN if that is possible
+        #[arg(long, value_name = "INITIATOR_IQN", hide = true)]
+        shared_with: Vec<Iqn>,
     },
     /// Unmap a logical unit from all hosts of a target, from one host or from a host group
     #[command(after_long_help = UNMAP_EXAMPLES)]
@@ -131,6 +135,7 @@ impl LunCommand {
                 read_only,
                 replace,
                 deleted,
+                shared_with,
             } => {
                 let (logins, read_only, deleted) =
                     (&quarantine_logins(session, target).await?, *read_only, *deleted);
@@ -152,10 +157,20 @@ impl LunCommand {
                 let remap = Remap { target, lu, audience: mapping.audience(), lun: *lun, read_only };
                 let changed = session.change(|map, origin| match *replace || remap.affects_no_host(map) {
                     true => remap.replace(map, origin, add),
-                    false => add(map, origin, *lun),
+                    false => {
+                        let common = change::lun::common_lun(map, target, lu, shared_with, logins);
+                        let shared =
+                            common.filter(|_| lun.is_none()).and_then(|it| add(map, origin, Some(it)).ok());
+                        shared.map_or_else(|| add(map, origin, *lun), Ok)
+                    }
                 });
                 let changed = changed.await?;
-                Ok(changed.into_reply())
+                let numbers = shared_with.iter().flat_map(|host| changed.map.view(target, host));
+                let numbers =
+                    BTreeSet::from_iter(numbers.filter(|(_, it)| it.name() == *lu).map(|(lun, _)| lun));
+                let note = (numbers.len() > 1 && shared_with.last() == host.as_ref())
+                    .then(|| format!("these hosts have {lu} under different LUNs; see lus lun ls"));
+                Ok(note.into_iter().fold(changed.into_reply(), Reply::note))
             }
             Self::Unmap(Mapping { target, lu, lun, group: Some(group), .. }) => {
                 let unmap = |map: &_, origin: &_| group::unmap_lun(map, origin, (target, group), lu, *lun);

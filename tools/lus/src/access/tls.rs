@@ -14,7 +14,7 @@ use serde_json::json;
 use crate::access::{auth, withdrawn};
 use crate::cli::error::{Failure, Kind, Result};
 use crate::cli::output::{Reply, count};
-use crate::cli::table::{Align, table};
+use crate::cli::table::{Align, table_with_optional};
 use crate::cli::text;
 use crate::cluster::session::Session;
 
@@ -58,11 +58,11 @@ pub(crate) enum HostTls {
     DropOld(HostArgs),
     /// Remove a host's TLS keys, and let it connect in plain text
     Rm(HostArgs),
-    /// List the hosts of a subsystem that use TLS (keys are not shown)
+    /// List the hosts that use TLS (keys are not shown)
     Ls {
-        /// Subsystem NQN
+        /// Subsystem NQN [default: all]
         #[arg(value_name = "NQN")]
-        target: Iqn,
+        target: Option<Iqn>,
     },
 }
 
@@ -74,8 +74,10 @@ impl HostTls {
             Self::DropOld(host) => host.drop_old(session).await,
             Self::Rm(host) => host.remove(session).await,
             Self::Ls { target } => {
-                auth::check_target(&*session.map().await?, target)?;
-                list(session, Some(target)).await
+                if let Some(target) = target {
+                    auth::check_target(&*session.map().await?, target)?;
+                }
+                list(session, target.as_ref()).await
             }
         }
     }
@@ -277,6 +279,7 @@ pub(crate) async fn list(session: &Session, target: Option<&Iqn>) -> Result<Repl
         hosts.entry(host.clone()).or_default().1 = Some(keys);
     }
     hosts.retain(|host, _| target.is_none_or(|target| host.target == *target));
+    let targets = hosts.keys().filter(|_| target.is_none()).map(|host| host.target.to_string()).collect();
     let (mut rows, mut json) = (Vec::new(), Vec::new());
     for (host, (is_required, entry)) in hosts {
         let (keys, changed) = (entry.map_or(0, |it| it.keys.len()), entry.map(|it| it.changed));
@@ -303,5 +306,5 @@ pub(crate) async fn list(session: &Session, target: Option<&Iqn>) -> Result<Repl
         ("CHANGED", Align::Left),
         ("IDS", Align::Left),
     ];
-    Ok(Reply::data(table(&columns, rows), json))
+    Ok(Reply::data(table_with_optional(&columns, rows, "TARGET", targets), json))
 }

@@ -3,18 +3,26 @@
 //! Invariants:
 //! - Only a line that would otherwise be a syntax error is expanded.
 //! - Nothing runs unless every name is valid. A disk's name has a pool, so a misplaced snapshot or size is not one.
+//! - Nothing runs if the order of the words suggests [pairs].
 //!
 //! Each run is a process of its own, because a command keeps its signal handlers and exits at a timeout.
 
-use std::ffi::{OsStr, OsString};
-use std::process::ExitCode;
+pub(crate) mod pairs;
 
-use clap::{Arg, Command};
+use std::ffi::{OsStr, OsString};
+use std::io::Write;
+use std::path::PathBuf;
+use std::process::{ExitCode, Stdio};
+
+use clap::{Arg, ArgMatches, Command};
+use lus_map::{Iqn, LuName};
 use lusd_ceph::Errno;
 
+use crate::access::auth::FILE_BYTES_MAX;
 use crate::cli::error::Failure;
-use crate::cli::output::{first_few, print_stderr};
-use crate::cli::spelling::Line;
+use crate::cli::output::{Format, Reply, first_few, print_stderr};
+use crate::cli::spelling::{self, Line};
+use crate::cli::text;
 use crate::cli::usage::{UsageOutput, render_error};
 
 /// The commands that take several hosts as their argument `initiator`.
@@ -22,6 +30,8 @@ const OF_HOSTS: &[&str] = &[
     "host rm",
     "host limit",
     "host forget",
+    "host allow",
+    "host portals",
     "host auth set",
     "host auth rm",
     "host tls set",
@@ -35,6 +45,7 @@ const OF_DISKS: &[&str] = &[
     "lu add",
     "lu info",
     "lu move",
+    "lu pin",
     "lu unpin",
     "lu release",
     "lu resume",
@@ -52,15 +63,24 @@ const OF_DISKS: &[&str] = &[
     "lun map",
     "lun unmap",
 ];
+/// The commands whose last argument is optional, so that only the form of a word shows whether it is a name.
+const WITH_OPTIONAL_END: [&str; 3] = ["host allow", "host portals", "lu pin"];
 /// The commands in which `--host` can be repeated.
 const WITH_HOST_OPTION: [&str; 2] = ["lun map", "lun unmap"];
 /// The options whose value can belong to one disk only.
 const FOR_ONE_DISK: [&str; 4] = ["--lun", "--wwn", "--serial", "--image"];
+const PAIRS: &str = "the order of the words suggests pairs, but every host and option would apply to every name; use one \
+                     command for each pair, or put all names first";
 const SEVERAL_HELP: &str = "; you can give several";
 
 /// The ID of the positional argument for which the command `path` takes several values.
 fn repeatable_argument(path: &str) -> Option<&'static str> {
     OF_HOSTS.contains(&path).then_some("initiator").or(OF_DISKS.contains(&path).then_some("lu"))
+}
+
+/// Whether the command `path` takes several disks.
+pub(super) fn takes_disks(path: &str) -> bool {
+    OF_DISKS.contains(&path)
 }
 
 /// Says in the help of each such argument that it takes several values.
@@ -90,37 +110,63 @@ pub(crate) fn is_repeatable(arg: &Arg) -> bool {
 pub(crate) struct Lines {
     /// The names of each line, and its words, which begin with the program's name.
     each: Vec<(String, Vec<OsString>)>,
-    /// The reason why an option cannot apply to several names.
+    path: String,
+    /// The reason why the line cannot apply to several names.
     conflict: Option<String>,
+    /// A host's name that may be meant as another target, and the words of a command that succeeds if it is one.
+    doubt: Option<(String, Vec<OsString>)>,
 }
 
-/// Returns `None` unless `words` have several names where the command takes them.
-pub(crate) fn expand(root: &Command, words: &[OsString]) -> Option<Lines> {
-    let mut line = Line::split(root, words)?;
+fn parses<T: std::str::FromStr>(word: &OsStr) -> bool {
+    word.to_str().is_some_and(|text| text.parse::<T>().is_ok())
+}
+
+/// Returns `None` unless the `typed` words have several names where the command takes them.
+pub(crate) fn expand(root: &Command, typed: &[OsString]) -> Option<Lines> {
+    let order = Line::split(root, typed)?.typed;
+    let mut line = Line::split(root, &spelling::translate(root, typed.to_vec()))?;
     let path = line.path.join(" ");
     let first = line.position_of(repeatable_argument(&path)?)?;
     let hosts = if WITH_HOST_OPTION.contains(&path.as_str()) { take_hosts(&mut line) } else { Vec::new() };
-    let surplus = line.positional.len().checked_sub(line.positionals_max())?;
+    let surplus = match WITH_OPTIONAL_END.contains(&path.as_str()) {
+        true => {
+            let is_name = if takes_disks(&path) { parses::<LuName> } else { parses::<Iqn> };
+            line.positional.iter().skip(first + 1).take_while(|word| is_name(word)).count()
+        }
+        false => line.positional.len().checked_sub(line.positionals_max())?,
+    };
     if surplus == 0 && hosts.len() < 2 {
         return None;
     }
     let (before, rest) = line.positional.split_at(first);
-    let (names, after) = rest.split_at(surplus + 1);
-    let conflict = conflict(&line.other, names.len(), hosts.len());
-    let hosts = if hosts.is_empty() { vec![None] } else { hosts.iter().map(Some).collect() };
+    let (given, after) = rest.split_at(surplus + 1);
+    let mut conflict = conflict(&line.other, given.len(), hosts.len());
+    let (names, hosts) = (Vec::from_iter(distinct(given)), Vec::from_iter(distinct(&hosts)));
+    if pairs::suggests_pairs(&order, &names, &hosts) {
+        conflict = Some(PAIRS.to_owned());
+    }
+    let doubt = pairs::second_target(given).filter(|_| !takes_disks(&path)).map(|name| {
+        let options = line.global.iter().filter_map(|(option, value)| Some([option.into(), value.clone()?]));
+        let listing = ["lun".into(), "ls".into(), "--".into(), name.clone()];
+        (name.to_string_lossy().into_owned(), options.flatten().chain(listing).collect())
+    });
+    let option = |name: &str, value: &OsStr| OsString::from_iter([OsStr::new(name), value]);
     let mut each = Vec::new();
-    for name in distinct(names) {
-        for host in distinct(&hosts) {
+    for name in names {
+        for host in hosts.iter().map(Some).chain(hosts.is_empty().then_some(None)) {
             let (mut label, mut words) = (name.to_string_lossy().into_owned(), line.other.clone());
             if let Some(host) = host {
                 label += &format!(" for {}", host.to_string_lossy());
-                words.push(OsString::from_iter([OsStr::new("--host="), host]));
+                words.push(option("--host=", host));
+            }
+            if path == "lun map" && hosts.len() > 1 {
+                words.extend(hosts.iter().map(|host| option("--shared-with=", host)));
             }
             words.extend([&["--".into()], before, std::slice::from_ref(name), after].concat());
             each.push((label, words));
         }
     }
-    Some(Lines { each, conflict })
+    Some(Lines { each, path, conflict, doubt })
 }
 
 /// Iterates over `values` without repetitions, which would replace a secret that was just printed.
@@ -139,11 +185,7 @@ fn take_hosts(line: &mut Line<'_>) -> Vec<OsString> {
             None => line.other.push(word),
         }
     }
-    let is_host = |word: &mut OsString| {
-        word.to_str().is_some_and(|text| {
-            text.parse::<lus_map::LuName>().is_err() && text.parse::<lus_map::Iqn>().is_ok()
-        })
-    };
+    let is_host = |word: &mut OsString| !parses::<LuName>(word) && parses::<Iqn>(word);
     let behind_disk = line.positionals_max();
     if !hosts.is_empty() && line.positional.len() > behind_disk {
         hosts.extend(line.positional.extract_if(behind_disk.., is_host));
@@ -158,27 +200,48 @@ fn conflict(options: &[OsString], names: usize, hosts: usize) -> Option<String> 
         return Some(format!("{option} applies to one disk only"));
     }
     // The first run would take the disk from the other hosts, and NVMe hosts would delete their devices.
-    if hosts > 1 && has(&"--replace") {
-        return Some("--replace takes one host; put several into a group, and use --group".to_owned());
+    (hosts > 1 && has(&"--replace"))
+        .then(|| "--replace takes one host; put several into a group, and use --group".to_owned())
+}
+
+fn invalid(why: &str) -> UsageOutput {
+    UsageOutput::Invalid(format!("Invalid command: {why}\nError EINVAL: invalid command\n"))
+}
+
+/// Returns `words` with stdin as their `--in-file`.
+fn reading_stdin(words: &[OsString]) -> Vec<OsString> {
+    let (mut kept, mut rest) = (Vec::new(), words.iter());
+    while let Some(word) = rest.next().filter(|word| *word != "--") {
+        match word.as_encoded_bytes() {
+            b"-i" | b"--in-file" => drop(rest.next()),
+            text if text.starts_with(b"-i") || text.starts_with(b"--in-file=") => {}
+            _ => kept.push(word.clone()),
+        }
     }
-    words()
-        .any(|word| matches!(word, "-" | "-i-") || word.ends_with("=-"))
-        .then(|| "stdin can be read for one name only; use a file".to_owned())
+    kept.into_iter().chain(["--in-file=-".into(), "--".into()]).chain(rest.cloned()).collect()
 }
 
 impl Lines {
-    /// Checks all lines before the first one runs.
-    fn check(&self, root: &Command) -> Result<(), UsageOutput> {
-        let mut parser = root.clone();
+    /// Checks all lines before the first one runs. Returns the arguments of the last one's subcommand.
+    fn check(&self, root: &Command) -> Result<ArgMatches, UsageOutput> {
+        let (mut parser, mut matches) = (root.clone(), ArgMatches::default());
         for (_, words) in &self.each {
-            if let Err(error) = parser.try_get_matches_from_mut(words) {
+            matches = parser.try_get_matches_from_mut(words).map_err(|error| {
                 let words = Vec::from_iter(words[1..].iter().map(|word| word.to_string_lossy().into_owned()));
-                return Err(render_error(root, &words, &error));
-            }
+                render_error(root, &words, &error)
+            })?;
         }
-        self.conflict.as_ref().map_or(Ok(()), |why| {
-            Err(UsageOutput::Invalid(format!("Invalid command: {why}\nError EINVAL: invalid command\n")))
-        })
+        while let Some((_, inner)) = matches.remove_subcommand() {
+            matches = inner;
+        }
+        self.conflict.as_ref().map_or(Ok(matches), |why| Err(invalid(why)))
+    }
+
+    /// Whether each line prints a key as text, without the name of its host in front of it.
+    fn needs_headings(&self, matches: &ArgMatches) -> bool {
+        let has = |id| matches.try_contains_id(id).unwrap_or_default();
+        matches.get_one("format") == Some(&Format::Plain)
+            && (self.path == "host tls set" || (has("chap_name") && !has("input")))
     }
 
     /// Runs the lines in order. A failure does not stop the others, so that a typo leaves no other host its access.
@@ -186,11 +249,25 @@ impl Lines {
     /// # Errors
     /// The help, or the usage error of an invalid line. Nothing has run then.
     pub(crate) fn run(&self, root: &Command) -> Result<ExitCode, UsageOutput> {
-        self.check(root)?;
+        let matches = self.check(root)?;
+        if let Some((name, _)) = self.doubt.as_ref().filter(|(_, words)| succeeds_silently(words)) {
+            return Err(invalid(&pairs::target_among_hosts(name)));
+        }
+        // A pipe can be read only once.
+        let pipe = matches.try_get_one::<PathBuf>("input").unwrap_or_default();
+        let pipe = pipe.filter(|path| path.as_os_str() == "-" || !path.is_file());
+        let input = match pipe.map(|path| text::read_file_or_stdin(path, FILE_BYTES_MAX)).transpose() {
+            Ok(input) => input,
+            Err(failure) => return Ok(fail(&failure)),
+        };
         let (mut first_code, mut not_done, mut is_stopped) = (None, Vec::new(), false);
         for (label, words) in &self.each {
             if !is_stopped {
-                let Err(code) = run_line(words) else { continue };
+                if self.needs_headings(&matches) {
+                    // The line itself fails if stdout is closed.
+                    let _ = Reply::text(format!("# {label}\n")).print(Format::Plain);
+                }
+                let Err(code) = run_line(words, input.as_deref()) else { continue };
                 first_code.get_or_insert(code);
                 is_stopped = [Errno::ETIMEDOUT, Errno::EINTR].iter().any(|errno| errno.raw() == code);
             }
@@ -203,16 +280,31 @@ impl Lines {
             self.each.len(),
             first_few(not_done.iter().cloned())
         );
-        let failure = Failure::new(Errno::from_raw(code), why);
-        print_stderr(&failure);
-        Ok(ExitCode::from(failure.exit_code()))
+        Ok(fail(&Failure::new(Errno::from_raw(code), why)))
     }
 }
 
-/// Runs one line with this program. The error is its exit code.
-fn run_line(words: &[OsString]) -> Result<(), i32> {
-    let status =
-        std::env::current_exe().and_then(|lus| std::process::Command::new(lus).args(&words[1..]).status());
+fn fail(failure: &Failure) -> ExitCode {
+    print_stderr(failure);
+    ExitCode::from(failure.exit_code())
+}
+
+fn succeeds_silently(arguments: &[OsString]) -> bool {
+    let output =
+        std::env::current_exe().and_then(|lus| std::process::Command::new(lus).args(arguments).output());
+    output.is_ok_and(|output| output.status.success())
+}
+
+/// Runs one line with this program, and gives it `input` as its `--in-file`. The error is its exit code.
+fn run_line(words: &[OsString], input: Option<&[u8]>) -> Result<(), i32> {
+    let status = std::env::current_exe().and_then(|lus| {
+        let mut command = std::process::Command::new(lus);
+        let Some(input) = input else { return command.args(&words[1..]).status() };
+        let mut child = command.args(&reading_stdin(words)[1..]).stdin(Stdio::piped()).spawn()?;
+        // A line that fails before it reads reports that itself.
+        let _ = child.stdin.take().map(|mut stdin| stdin.write_all(input));
+        child.wait()
+    });
     match status {
         Ok(status) if status.success() => Ok(()),
         Ok(status) => Err(status.code().unwrap_or(Errno::EINTR.raw())),
@@ -236,7 +328,10 @@ mod tests {
     #[test]
     fn line_with_several_names_becomes_one_line_for_each() {
         let root = command();
-        let of_both = ["lun map --host=iqn.a -- iqn.t p/a", "lun map --host=iqn.b -- iqn.t p/a"];
+        let of_both = [
+            "lun map --host=iqn.a --shared-with=iqn.a --shared-with=iqn.b -- iqn.t p/a",
+            "lun map --host=iqn.b --shared-with=iqn.a --shared-with=iqn.b -- iqn.t p/a",
+        ];
         for (line, expected) in [
             (
                 "host remove iqn.t iqn.a iqn.b iqn.a",
@@ -246,9 +341,19 @@ mod tests {
             ("lu limit p/a --iops 5 p/b", ["lu limit --iops 5 -- p/a", "lu limit --iops 5 -- p/b"]),
             ("lun map iqn.t p/a --host iqn.a --host=iqn.b", of_both),
             ("lun map iqn.t p/a --host iqn.a iqn.b", of_both),
+            ("lu pin p/a p/b", ["lu pin -- p/a", "lu pin -- p/b"]),
+            ("lu pin p/a p/b c", ["lu pin -- p/a c", "lu pin -- p/b c"]),
+            (
+                "host allow iqn.t iqn.a iqn.b ::1 ::2",
+                ["host allow -- iqn.t iqn.a ::1 ::2", "host allow -- iqn.t iqn.b ::1 ::2"],
+            ),
+            ("lu create --pool p --size 2M a b", ["lu create -- p/a 2M", "lu create -- p/b 2M"]),
+            ("lu create -p p a b 2M", ["lu create -- p/a 2M", "lu create -- p/b 2M"]),
+            ("lu move -p p a b c", ["lu move -- p/a c", "lu move -- p/b c"]),
+            ("lu info -p p a q/b", ["lu info -- p/a", "lu info -- q/b"]),
         ] {
             let found = lines(&root, line).unwrap();
-            assert_eq!(found.check(&root), Ok(()), "{line}");
+            assert_eq!(found.check(&root).err(), None, "{line}");
             assert_eq!(
                 Vec::from_iter(found.each.iter().map(|(_, words)| words[1..].join(OsStr::new(" ")))),
                 expected
@@ -259,9 +364,15 @@ mod tests {
     #[test]
     fn line_with_one_name_is_left_alone() {
         let root = command();
-        for line in
-            ["lu rm p/a", "lu rm", "lu move p/a b", "lun map iqn.t p/a --host iqn.a", "lu rename p/a p/b p/c"]
-        {
+        for line in [
+            "lu rm p/a",
+            "lu rm",
+            "lu move p/a b",
+            "lun map iqn.t p/a --host iqn.a",
+            "lu rename p/a p/b p/c",
+            "lu pin p/a b",
+            "host allow iqn.t iqn.a ::1 ::2",
+        ] {
             assert!(lines(&root, line).is_none(), "{line}");
         }
     }
@@ -275,12 +386,49 @@ mod tests {
             "lun map iqn.t p/a p/b --lun=1",
             "lun map iqn.t p/a iqn.a",
             "lun map iqn.t p/a --host iqn.a iqn.b --replace",
-            "host auth set iqn.t iqn.a iqn.b -i -",
+            "lu create -p p a 1G b 2G",
+            "lu access -p p a read-only b read-write",
+            "lu move -p p a x b y",
         ] {
             assert!(
                 matches!(lines(&root, line).unwrap().check(&root), Err(UsageOutput::Invalid(_))),
                 "{line}"
             );
+        }
+    }
+
+    #[test]
+    fn line_is_refused_only_if_its_order_suggests_pairs() {
+        let root = command();
+        let refusal = |line| lines(&root, line).unwrap().check(&root).err();
+        for line in [
+            "lun map iqn.t p/a --host iqn.a p/b --host iqn.b",
+            "lun map iqn.t --host=iqn.a p/a --host=iqn.b p/b",
+            "lun map iqn.t p/a --host iqn.a p/b iqn.b",
+            "lun map iqn.t p/a --host iqn.a --host iqn.b p/b",
+            "lun map iqn.t --image p/a --host iqn.a p/b --host iqn.b",
+            "lun map iqn.t p/a --host iqn.a iqn.u p/b",
+            "lun map iqn.t p/a --group g p/b --read-only",
+            "lun unmap iqn.t p/a p/c --host iqn.a p/b --host iqn.b",
+            "lu limit p/a --iops 5 p/b --bandwidth 5M",
+            "lu limit -p p a --iops 5 b --bandwidth 5M",
+            "host auth set iqn.t iqn.a -i a.txt iqn.b --chap-name b",
+        ] {
+            assert_eq!(refusal(line), Some(invalid(PAIRS)), "{line}");
+        }
+        for line in [
+            "lun map iqn.t p/a p/b --host iqn.a --host iqn.b",
+            "lun map iqn.t p/a p/b --host iqn.a iqn.b --read-only",
+            "lun map --host iqn.a --host iqn.b iqn.t p/a p/b",
+            "lun map iqn.t --host iqn.a p/a --host iqn.b",
+            "lun map iqn.t p/a --host iqn.a p/b",
+            "lun map iqn.t p/a --host iqn.a p/b --host iqn.a",
+            "lun map --read-only iqn.t p/a p/b --host iqn.a --host iqn.b",
+            "lun map iqn.t p/a -f json p/b --host iqn.a --host iqn.b",
+            "lu create --read-only p/a p/b --detect-zeroes 1G --block-size 512",
+            "lu rm p/a --keep-image p/b --yes-i-really-mean-it",
+        ] {
+            assert_eq!(refusal(line), None, "{line}");
         }
     }
 

@@ -82,6 +82,13 @@ pub(crate) fn translate(root: &Command, words: Vec<OsString>) -> Vec<OsString> {
     [line.other, vec!["--".into()], line.positional].concat()
 }
 
+/// One of the command's own arguments.
+pub(super) enum Word {
+    Positional(OsString),
+    /// An option and its value.
+    Option(String, Option<OsString>),
+}
+
 /// A command line, sorted into its parts.
 pub(super) struct Line<'a> {
     command: &'a Command,
@@ -90,9 +97,19 @@ pub(super) struct Line<'a> {
     /// The program, the subcommands, and the options that the command has.
     pub(super) other: Vec<OsString>,
     pub(super) positional: Vec<OsString>,
+    /// The command's own arguments in the order in which they were typed.
+    pub(super) typed: Vec<Word>,
+    /// The options that every command has.
+    pub(super) global: Vec<(String, Option<OsString>)>,
     /// The values of [`NAMED_ARGUMENTS`], each with the position of its argument.
     named: Vec<(usize, OsString)>,
     pool: Option<OsString>,
+}
+
+/// Whether `word` is meant as the full name of a disk.
+fn is_disk(word: &OsStr) -> bool {
+    word.as_encoded_bytes().contains(&b'/')
+        || word.to_str().is_some_and(|text| text.parse::<lus_map::LuName>().is_ok())
 }
 
 fn is_called(arg: &Arg, option: &str) -> bool {
@@ -110,13 +127,15 @@ impl<'a> Line<'a> {
             path: Vec::new(),
             other: vec![words.next()?],
             positional: Vec::new(),
+            typed: Vec::new(),
+            global: Vec::new(),
             named: Vec::new(),
             pool: None,
         };
         while let Some(word) = words.next() {
             let text = word.to_str().unwrap_or_default();
             if text == "--" {
-                line.positional.extend(words.by_ref());
+                words.by_ref().for_each(|word| line.add_positional(word));
             } else if text.starts_with('-') && text != "-" {
                 let (option, attached) =
                     text.split_once('=').map_or((text, None), |(name, value)| (name, Some(value)));
@@ -125,10 +144,21 @@ impl<'a> Line<'a> {
                 let known = line.command.get_arguments().chain(globals).find(|arg| is_called(arg, option));
                 let named = NAMED_ARGUMENTS.iter().find(|(name, _)| *name == option);
                 match (known, named.and_then(|(_, id)| line.position_of(id))) {
-                    (Some(arg), _) if arg.get_action().takes_values() && attached.is_none() => {
-                        line.other.extend([word.clone(), value()?]);
+                    (Some(arg), _) => {
+                        let takes_value = arg.get_action().takes_values();
+                        let value = if takes_value { Some(value()?) } else { None };
+                        line.other.push(word.clone());
+                        line.other.extend(value.clone().filter(|_| attached.is_none()));
+                        match arg.is_global_set() {
+                            true => line.global.push((option.to_owned(), value)),
+                            false => line.typed.push(Word::Option(option.to_owned(), value)),
+                        }
                     }
-                    (None, Some(position)) => line.named.push((position, value()?)),
+                    (None, Some(position)) => {
+                        let value = value()?;
+                        line.typed.push(Word::Positional(value.clone()));
+                        line.named.push((position, value));
+                    }
                     (None, None) if POOL_OPTIONS.contains(&option) && line.position_of("lu") == Some(0) => {
                         line.pool.replace(value()?).is_none().then_some(())?;
                     }
@@ -142,11 +172,30 @@ impl<'a> Line<'a> {
                 line.path.push(subcommand.get_name());
                 line.other.push(word);
             } else {
-                line.positional.push(word);
+                line.add_positional(word);
             }
         }
         line.named.sort_by_key(|(position, _)| *position);
         line.named.windows(2).all(|pair| pair[0].0 != pair[1].0).then_some(line)
+    }
+
+    fn add_positional(&mut self, word: OsString) {
+        self.typed.push(Word::Positional(word.clone()));
+        self.positional.push(word);
+    }
+
+    /// Whether the positional argument `at` follows the first disk, and is another one that lacks its pool. A word that
+    /// fits the command's next argument is none, so that `a 1G b 2G` stays an error.
+    fn is_further_image(&self, at: usize) -> bool {
+        let word = &self.positional[at];
+        let is_next_argument = self.command.get_positionals().nth(1).is_some_and(|next| {
+            let alone = Arg::new("value").value_parser(next.get_value_parser().clone());
+            let fits = Command::new("").arg(alone).try_get_matches_from([OsStr::new(""), word]).is_ok();
+            // Every word can be a daemon, so only the number of words shows that they are no pairs.
+            let is_last = at + 1 == self.positional.len();
+            fits && (next.get_id() != "daemon" || is_last || self.positional.len().is_multiple_of(2))
+        });
+        at > 0 && super::several::takes_disks(&self.path.join(" ")) && !is_disk(word) && !is_next_argument
     }
 
     /// The number of positional arguments that the command has.
@@ -190,21 +239,27 @@ impl<'a> Line<'a> {
         let is_changed = !self.named.is_empty() || self.pool.is_some();
         for (position, value) in std::mem::take(&mut self.named) {
             // The size follows all disks, if there are several.
-            let is_disk = |word: &OsString| word.as_encoded_bytes().contains(&b'/');
+            let is_any_disk = |at: usize| {
+                is_disk(&self.positional[at])
+                    || (self.pool.is_some() && (at == 0 || self.is_further_image(at)))
+            };
             if self.position_of("size") == Some(position)
                 && self.positional.len() > 1
-                && self.positional.iter().all(is_disk)
+                && (0..self.positional.len()).all(is_any_disk)
             {
                 self.positional.push(value);
             } else if position <= self.positional.len() {
                 self.positional.insert(position, value);
             }
         }
-        match (self.pool.take(), self.positional.first_mut()) {
+        match (self.pool.take(), self.positional.first()) {
             // With a slash, the name could be POOL/IMAGE or NAMESPACE/IMAGE.
-            (Some(mut name), Some(image)) if !image.as_encoded_bytes().contains(&b'/') => {
-                name.extend([OsStr::new("/"), image]);
-                *image = name;
+            (Some(pool), Some(image)) if !image.as_encoded_bytes().contains(&b'/') => {
+                let images = (0..self.positional.len()).filter(|at| *at == 0 || self.is_further_image(*at));
+                for at in Vec::from_iter(images) {
+                    self.positional[at] =
+                        OsString::from_iter([&*pool, OsStr::new("/"), &self.positional[at]]);
+                }
             }
             (Some(_), _) => self.other.push(POOL_OPTIONS[0].into()),
             (None, _) => {}
