@@ -115,7 +115,7 @@ fn simultaneous_relative_resizes_add_up() {
                 scope.spawn(|| run(&f, &format!("lu resize {disk} +1M")));
             }
         });
-        assert_eq!(f.lus(&format!("lu info {disk} -f json")).json()["size"], 7 << 20);
+        assert_eq!(f.lus(&format!("lu info {disk} -f json")).json()["size_bytes"], 7 << 20);
         run(&f, &format!("lu rm {disk} --yes-i-really-mean-it"));
     }
 }
