@@ -371,7 +371,11 @@ fn full_list() -> Remembered {
     use crate::map::wire::pb;
     let removal =
         |version| pb::Removal { target: format!("nqn.t{version}"), version, key: true, ..Default::default() };
-    let full = pb::Remembered { min_writer: 1, removals: (0..REMEMBERED_MAX as u64).map(removal).collect() };
+    let full = pb::Remembered {
+        min_writer: 1,
+        removals: (0..REMEMBERED_MAX as u64).map(removal).collect(),
+        pairs: Vec::new(),
+    };
     Remembered::decode(REMEMBERED_MAX as u64, &full.encode_to_vec()).unwrap()
 }
 

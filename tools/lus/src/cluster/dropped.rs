@@ -99,7 +99,7 @@ pub(crate) async fn store_or_log(session: &Session, notices: &[Notice]) -> Optio
     match session.store().add_notices(notices).await {
         Ok(0) => None,
         Ok(added) => {
-            Some(format!("this may drop restrictions, so lus health detail has {}", count(added, "warning")))
+            Some(format!("{} of dropped restrictions added; see lus health detail", count(added, "warning")))
         }
         Err(error) => {
             notices.iter().for_each(|notice| print_stderr(&notice.text));
