@@ -77,7 +77,7 @@ pub(crate) struct Cli {
 pub(crate) enum Command {
     /// Create the LUS pool and an empty LUS map (the gateway configuration)
     #[command(after_long_help = init::EXAMPLES)]
-    Init,
+    Init(init::InitArgs),
     /// Show a summary of health, daemons, targets and logical units
     Status(status::StatusArgs),
     /// Show the health status and the active health checks

@@ -147,8 +147,8 @@ fn run(cli: &mut Cli) -> Result<Reply> {
 async fn with_session(global: &Global, mut given: Option<&mut Command>) -> Result<Reply> {
     let command = given.as_deref();
     timeout::enforce(global, command);
-    if let Some(Command::Init) = command {
-        return init::run(global).await;
+    if let Some(Command::Init(args)) = command {
+        return init::run(global, args).await;
     }
     if let Some(Command::Orch(command)) = command {
         return Box::pin(command.run(global)).await;
@@ -242,7 +242,9 @@ async fn execute(session: &Session, command: Option<&Command>, format: output::F
         Some(Command::Upgrade(command)) => command.run(session).await,
         Some(Command::Discovery(command)) => command.run(session).await,
         // `with_session` handles these: `api` takes ownership of the session, and the others open their own.
-        Some(Command::Init | Command::Orch(_) | Command::Report(_) | Command::Api(_)) => Ok(Reply::default()),
+        Some(Command::Init(_) | Command::Orch(_) | Command::Report(_) | Command::Api(_)) => {
+            Ok(Reply::default())
+        }
         Some(Command::Completion(args)) => Ok(args.run(args::command())),
         Some(Command::Version) => Ok(version_reply()),
         Some(Command::Man(args)) => args.run(args::command()),

@@ -238,6 +238,17 @@ impl Backup {
 }
 
 impl LusMap {
+    /// Whether `daemon` has registered in a map that a restore has replaced since.
+    pub fn was_restored_after(&self, daemon: &DaemonInstance) -> bool {
+        self.epoch().0.saturating_sub(daemon.up_from.0) >= EPOCHS_SKIPPED
+    }
+
+    /// Whether a daemon has registered since this map was created or restored. That daemon has created the secrets, so they
+    /// are lost if they are missing now.
+    pub fn has_run_daemon(&self) -> bool {
+        self.daemons().any(|daemon| !self.was_restored_after(daemon))
+    }
+
     /// The targets that have LUNs, including quarantined ones.
     pub fn targets_with_luns(&self) -> Vec<Iqn> {
         let luns = self.all_luns().chain(self.all_quarantined_luns());

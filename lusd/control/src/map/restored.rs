@@ -11,7 +11,7 @@ use std::time::Duration;
 use anyhow::anyhow;
 use lus_map::backup::EPOCHS_SKIPPED;
 use lus_map::change::restore::{conflicts, protect_luns};
-use lus_map::{ClientAddr, DaemonId, DaemonInstance, Login, Logins, LuRecord, LusMap};
+use lus_map::{ClientAddr, DaemonId, Login, Logins, LuRecord, LusMap};
 use lus_map_store::{LoginStore, MapStore, RecordStore, StoreError};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -29,25 +29,16 @@ const SURVIVOR_POLLS: u32 = 60;
 const SURVIVOR_POLL: Duration = Duration::from_millis(250);
 const NO_ANSWER: &str = "RADOS does not answer";
 
-fn predates_restore(map: &LusMap, daemon: &DaemonInstance) -> bool {
-    map.epoch().0.saturating_sub(daemon.up_from.0) >= EPOCHS_SKIPPED
-}
-
 /// Whether the newest instance of a daemon is from before a restore. Its epoch may then be from another map than that of
 /// the daemon's last run, so the two cannot be compared.
 pub fn has_old_instance(map: &LusMap, id: &DaemonId) -> bool {
-    map.daemon(id).is_some_and(|daemon| predates_restore(map, daemon))
-}
-
-/// Whether a daemon has registered since `map` was created or restored. That daemon has created the secrets.
-pub fn has_run_daemon(map: &LusMap) -> bool {
-    map.daemons().any(|daemon| !predates_restore(map, daemon))
+    map.daemon(id).is_some_and(|daemon| map.was_restored_after(daemon))
 }
 
 /// Whether `map` was restored, and no daemon has registered since. The map cannot tell whether any daemon is running,
 /// because one may have started after the backup.
 fn is_newly_restored(map: &LusMap) -> bool {
-    map.epoch().0 >= EPOCHS_SKIPPED && map.leader().is_none() && !has_run_daemon(map)
+    map.epoch().0 >= EPOCHS_SKIPPED && map.leader().is_none() && !map.has_run_daemon()
 }
 
 /// Waits for a running daemon to [check](Survivor::protect) a restored map and register. Returns the latest map.
@@ -104,7 +95,7 @@ impl Survivor {
                 // The restored map was lost too, and this is the empty one of `lus init`.
                 return Err(StoreError::Lost { records: 0 });
             }
-            is_served = map.daemons().any(|daemon| daemon.id != self.me && !predates_restore(&map, daemon));
+            is_served = map.daemons().any(|daemon| daemon.id != self.me && !map.was_restored_after(daemon));
             let (logins, ()) = tokio::join!(self.logins(store), self.reinstate_records(store));
             self.update_map(store, &logins).await
         };

@@ -121,7 +121,7 @@ impl<'a> Scope<'a> {
                 | HostCommand::Tls(HostTls::Ls { .. }),
             )
             | Command::Map(MapCommand::Backup(_) | MapCommand::Promote(_) | MapCommand::Enable(_))
-            | Command::Init
+            | Command::Init(_)
             | Command::Status(_)
             | Command::Health(_)
             | Command::Dump(_)

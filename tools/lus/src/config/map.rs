@@ -289,7 +289,8 @@ impl RestoreArgs {
                  must never see the disks of both clusters",
                 backup.map().fsid()
             ));
-            reply = host_steps(backup.map()).fold(reply, Reply::note).note(losses::NO_RESERVATIONS);
+            reply = host_steps(backup.map()).fold(reply, Reply::note);
+            reply = losses::ON_ANOTHER_CLUSTER.into_iter().fold(reply, Reply::note);
         }
         Ok(missing.iter().fold(reply, |reply, name| reply.note(format!("there is no image {name} here"))))
     }

@@ -30,6 +30,14 @@ const PLACEMENT_GROUPS: u32 = 8;
 /// The `type` of a replicated pool in `osd dump`. Erasure-coded pools lack omap and cannot hold the map.
 const REPLICATED: u32 = 1;
 
+/// Arguments of `lus init`.
+#[derive(Debug, Default, clap::Args)]
+pub(crate) struct InitArgs {
+    /// If the pool has lost the secrets, start again without any. Hosts then need no secret until you set theirs
+    #[arg(long)]
+    reset_secrets: bool,
+}
+
 #[derive(Debug, Deserialize)]
 struct OsdMap {
     pools: Vec<PoolEntry>,
@@ -97,7 +105,7 @@ impl ImagePools {
 ///
 /// # Errors
 /// EINVAL if the pool cannot hold a map. Also fails if the monitors reject a command.
-pub(crate) async fn run(global: &Global) -> Result<Reply> {
+pub(crate) async fn run(global: &Global, args: &InitArgs) -> Result<Reply> {
     let pool = &global.lus_pool;
     let cluster = connect(global).await?;
     let made = ensure_pool(&cluster, pool).await;
@@ -106,6 +114,7 @@ pub(crate) async fn run(global: &Global) -> Result<Reply> {
     // Reconnect, so that the client's OSD map includes the new pool.
     let session = Session::open(global).await?;
     let reply = match session.map_if_any().await {
+        Ok(Some(_)) if args.reset_secrets => reset_secrets(&session).await.map(|note| reply.note(note)),
         Ok(Some(map)) => Ok(reply.note(format!("the LUS map already exists, at epoch {}", map.epoch()))),
         Ok(None) => session.load_or_create_map().await.map(|_| {
             let auth =
@@ -119,6 +128,14 @@ pub(crate) async fn run(global: &Global) -> Result<Reply> {
     };
     session.close().await;
     Ok(placement.into_iter().fold(reply?, Reply::note))
+}
+
+async fn reset_secrets(session: &Session) -> Result<&'static str> {
+    if !session.has_lost_secrets().await? {
+        return Ok("the secrets are not lost, and stay as they are");
+    }
+    session.create_secrets().await?;
+    Ok("the secrets are empty now: set those of the hosts, the targets and discovery again")
 }
 
 /// Returns the reply, and notes on the pool's placement.

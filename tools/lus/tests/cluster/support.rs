@@ -138,6 +138,10 @@ impl Fixture {
         let store = self.store();
         self.runtime.block_on(async {
             store.latest_or_create().await.unwrap();
+            // As a daemon does. Secrets that are missing after its registration count as lost.
+            let secrets =
+                self.cluster().pool(&self.map_pool, Some(lus_map::secrets::SECRETS_NAMESPACE)).await.unwrap();
+            lus_map_store::SecretStore::open(&secrets).read_or_create([1; 32]).await.unwrap();
             let updated = store.update(|map, origin| register(map, origin, &request)).await.unwrap();
             (id.clone(), updated.map.daemon(&id).unwrap().up_from)
         })

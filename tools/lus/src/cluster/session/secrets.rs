@@ -16,6 +16,13 @@ use crate::cli::output::count;
 /// From this version on, a daemon reads the secrets before it admits a new host.
 const READS_SECRETS_FIRST: &str = "0.9";
 
+fn challenge_key() -> Result<[u8; CHALLENGE_KEY_BYTES]> {
+    let mut key = [0; CHALLENGE_KEY_BYTES];
+    getrandom::fill(&mut key)
+        .map_err(|error| Failure::new(Errno::EIO, format!("cannot generate random numbers: {error}")))?;
+    Ok(key)
+}
+
 impl Session {
     /// Reads the CHAP secrets. Returns `None` if none have been stored yet.
     ///
@@ -37,17 +44,63 @@ impl Session {
         }
     }
 
+    /// Whether the pool has lost the secrets, but not the map.
+    ///
+    /// # Errors
+    /// As [`secrets`](Self::secrets).
+    pub(crate) async fn has_lost_secrets(&self) -> Result<bool> {
+        // The map is read first, because a daemon creates the secrets before it registers.
+        let have_existed =
+            waiting("the LUS map", self.store.latest()).await.is_ok_and(|map| map.has_run_daemon());
+        Ok(have_existed && self.secrets().await?.is_none())
+    }
+
+    /// Fails if the secrets are lost. Only they say which hosts must authenticate, so they must not count as empty.
+    ///
+    /// # Errors
+    /// EIO with the remedies, or as [`secrets`](Self::secrets).
+    pub(crate) async fn require_secrets(&self) -> Result<()> {
+        if !self.has_lost_secrets().await? {
+            return Ok(());
+        }
+        Err(Failure::new(
+            Errno::EIO,
+            "the CHAP secrets and NVMe keys are gone; to restore a backup: lus map restore FILE --confirm replace-map\n\
+             without a backup, let all hosts log in without a secret until you have set theirs again: lus init --reset-secrets",
+        ))
+    }
+
+    /// Creates empty secrets if there are none.
+    ///
+    /// # Errors
+    /// The secrets cannot be read or written.
+    pub(crate) async fn create_secrets(&self) -> Result<()> {
+        let store = self.secret_store().await?;
+        let created = waiting("the CHAP secrets", store.read_or_create(challenge_key()?)).await;
+        created.map(drop).map_err(|error| self.secrets_failure(error.into()))
+    }
+
     /// Updates the CHAP secrets, and records those that go as withdrawn. Returns the number of watchers that did not acknowledge the update in time.
     ///
     /// # Errors
     /// `step` rejects the update, or the secrets cannot be read or written.
     pub(crate) async fn change_secrets(
         &self,
+        step: impl FnMut(&Secrets) -> std::result::Result<Option<Secrets>, SecretsChangeError>,
+    ) -> Result<usize> {
+        self.require_secrets().await?;
+        self.restore_secrets(step).await
+    }
+
+    /// Like [`change_secrets`](Self::change_secrets), but lost secrets count as empty.
+    ///
+    /// # Errors
+    /// As [`change_secrets`](Self::change_secrets).
+    pub(crate) async fn restore_secrets(
+        &self,
         mut step: impl FnMut(&Secrets) -> std::result::Result<Option<Secrets>, SecretsChangeError>,
     ) -> Result<usize> {
-        let mut challenge_key = [0; CHALLENGE_KEY_BYTES];
-        getrandom::fill(&mut challenge_key)
-            .map_err(|error| Failure::new(Errno::EIO, format!("cannot generate random numbers: {error}")))?;
+        let challenge_key = challenge_key()?;
         let store = self.secret_store().await?;
         let now = self.now();
         let step = |stored: &Secrets| Ok(step(stored)?.map(|next| next.recording_withdrawals(stored, now)));

@@ -42,6 +42,10 @@ pub(super) async fn add_risks(
             return Ok(());
         }
     };
+    if backup.secrets() == 0 && session.has_lost_secrets().await.unwrap_or(false) {
+        let why = "the secrets are gone, and this backup has none, so every host could log in without one";
+        risks.add(Risk::WiderAccess, Failure::new(Errno::EPERM, why));
+    }
     let merged = match secrets {
         SecretsRestore::Merge(saved) => {
             let own = stored.as_ref().unwrap_or(saved);

@@ -17,9 +17,13 @@ use crate::cluster::session::Session;
 const CHECK_TIMEOUT: Duration = Duration::from_secs(8);
 const CHECK_POLL: Duration = Duration::from_millis(250);
 
-/// The effect of a restore on another cluster.
-pub(super) const NO_RESERVATIONS: &str = "a backup has no reservations, so a fenced host can write to a shared disk again; keep \
-                                          such a host away until its cluster has registered and fenced it again";
+/// The effects of a restore on another cluster.
+pub(super) const ON_ANOTHER_CLUSTER: [&str; 2] = [
+    "a backup has no reservations, so a fenced host can write to a shared disk again; keep such a host away until its \
+     cluster has registered and fenced it again",
+    "a backup has no snapshot catalog, so the other cluster's group snapshots are ordinary snapshots of the single disks \
+     here, and its holds are not listed. The restrictions that it has remembered since the backup are lost too",
+];
 const UNCHECKED: &str = "no daemon has checked the restored LUNs yet. If none has kept running, a host can write to another \
                          disk: before a daemon starts, log out each host whose LUNs have changed since the backup. A daemon \
                          that has kept running unmaps those LUNs; once it serves again, list them with: lus events --kind config";
@@ -46,6 +50,12 @@ pub(super) async fn lost_state(session: &Session, backup: &LusMap) -> Vec<String
              kept running; otherwise a fenced host can write again. Check each shared disk with lus lu info",
             count(missing, "disk")
         ));
+        if session.remembered().await.is_ok_and(|all| all.iter().next().is_none()) {
+            notes.push(
+                "the restrictions that were remembered since the backup are lost, if there were any"
+                    .to_owned(),
+            );
+        }
     }
     let catalog =
         session.store().objects().read(SNAPSHOTS_OBJECT, Read { xattrs: true, ..Read::default() }).await;

@@ -17,6 +17,7 @@ use crate::cluster::session::Session;
 /// Reads the map, and the secrets if there are any. These are read before and after the map, so that a host that is
 /// added or removed meanwhile is not saved without its secret.
 pub(super) async fn read_with_map(session: &Session) -> Result<(Arc<LusMap>, Option<Secrets>)> {
+    session.require_secrets().await?;
     let (before, map, after) = (session.secrets().await?, session.map().await?, session.secrets().await?);
     let merged = match (&before, &after) {
         (Some(before), Some(after)) => after.merged(before)?,
@@ -176,7 +177,7 @@ impl SecretsRestore {
     pub(super) async fn apply(&self, session: &Session) -> Result<()> {
         match self {
             Self::Nothing => Ok(()),
-            Self::Merge(saved) => session.change_secrets(|stored| stored.merged(saved)).await.map(drop),
+            Self::Merge(saved) => session.restore_secrets(|stored| stored.merged(saved)).await.map(drop),
             Self::Lock { subjects, .. } => {
                 let mut locks = Vec::new();
                 for subject in subjects {
@@ -188,7 +189,7 @@ impl SecretsRestore {
                     let unset = locks.iter().filter(|(subject, _)| stored.chap(subject).is_none());
                     stored.with_changes(&Vec::from_iter(unset.cloned())).map(Some)
                 };
-                session.change_secrets(lock).await.map(drop)
+                session.restore_secrets(lock).await.map(drop)
             }
         }
     }

@@ -91,7 +91,7 @@ impl ApplyArgs {
             Some(session) => session,
             None => {
                 print_stderr(format_args!("creating the pool '{}' and the LUS map", global.lus_pool));
-                init::run(global).await?;
+                init::run(global, &init::InitArgs::default()).await?;
                 Session::open(global).await?
             }
         };
