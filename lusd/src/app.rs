@@ -403,6 +403,7 @@ async fn register(
     };
     let registered_portals = finder.scan(&[&map]).portals;
     let had_earlier_instance = map.daemon(&config.id).is_some();
+    restored::mark_logins(&store, &map, &config.id).await;
     let peer_listener = links::PeerListener::open(&control, &config, ceph, health_checks).await?;
     let peer = peer_listener.as_ref().and_then(links::PeerListener::address);
     let control_client = librbd::client(control.clone())?;

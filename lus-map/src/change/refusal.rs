@@ -574,7 +574,10 @@ fn describe_quarantine(known: &LunQuarantine) -> String {
         }
         LunQuarantine::Unreported(daemons) => {
             let named: Vec<String> = daemons.iter().take(HOSTS_NAMED).map(|id| format!("lus.{id}")).collect();
-            format!("{} did not yet report which hosts have that disk", named.join(", "))
+            format!(
+                "{} did not yet report which hosts have that disk, which can take a minute",
+                named.join(", ")
+            )
         }
     }
 }

@@ -48,14 +48,12 @@ pub(super) fn stale(map: &LusMap, newest: Option<Epoch>, unknown: &[LuRecord]) -
     }
     let is_configured = map.lus().next().is_some() || map.targets().next().is_some();
     let confirm = if is_configured { " --confirm replace-map" } else { "" };
-    detail.push(Detail::new(
-        Subject::Cluster,
-        "without a backup, log the hosts out and restart the daemons, as doc/backup.md describes",
-    ));
-    detail.push(Detail::new(
-        Subject::Cluster,
+    let remedies = [
         format!("to restore the correct map: lus map restore FILE{confirm}"),
-    ));
+        "only if you have no backup, log the hosts out and restart the daemons, as doc/backup.md describes"
+            .to_owned(),
+    ];
+    detail.extend(remedies.map(|text| Detail::new(Subject::Cluster, text)));
     HealthCheck::from_details(Code::MapLost, detail)
 }
 

@@ -29,9 +29,9 @@ const LEFT_PREFIX: &str = "left.";
 /// Key prefix for the daemons' watermarks, each of which gives the map epoch up to which a daemon has recorded all
 /// logins.
 pub const LISTED_PREFIX: &str = "daemon.";
-/// Key prefix for the entries that show that the record is as old as a daemon's instance. The rest of a key is the daemon's
-/// ID, and the value is the instance's `up_from` in decimal.
-pub const INSTANCE_PREFIX: &str = "instance.";
+/// Key prefix for the marks that show that the record has existed since a daemon's first start. The rest of a key is the
+/// daemon's ID, and the value is empty.
+pub const MARK_PREFIX: &str = "mark.";
 /// Writer level (format version) needed to modify the entries in the logins object.
 const MIN_WRITER: u32 = 1;
 

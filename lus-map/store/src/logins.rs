@@ -2,15 +2,16 @@
 //! daemon writes its own keys in one RADOS object. LUN allocation reads the record to avoid reusing a cached number.
 
 use lus_map::sessions::{LIVE_PREFIX, LiveSessions, PortalConnections};
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use lus_map::logins::{
-    INSTANCE_PREFIX, LISTED_PREFIX, LOGINS_OBJECT, left_key, left_prefix, login_key, target_prefix,
+    LISTED_PREFIX, LOGINS_OBJECT, MARK_PREFIX, left_key, left_prefix, login_key, target_prefix,
 };
-use lus_map::{DaemonId, DaemonInstance, Epoch, InstanceKey, Iqn, Login, LoginWatermark, Logins, LusMap};
+use lus_map::upgrade::is_older;
+use lus_map::{DaemonId, DaemonInstance, Iqn, Login, LoginWatermark, Logins, LusMap};
 
 use crate::error::StoreError;
 use crate::objects::{Objects, OmapRange, Read, Write, write_or_create};
@@ -18,8 +19,15 @@ use crate::objects::{Objects, OmapRange, Read, Write, write_or_create};
 /// Maximum omap entries read or written per operation.
 const PAGE_PAIRS: usize = 512;
 
-fn instance_key(daemon: &DaemonId) -> String {
-    format!("{INSTANCE_PREFIX}{daemon}")
+/// The first version whose daemons mark the record.
+const MARKS_SINCE: &str = "1.0.0-rc.1";
+
+fn mark_key(daemon: &DaemonId) -> String {
+    format!("{MARK_PREFIX}{daemon}")
+}
+
+fn writes_mark(daemon: &DaemonInstance) -> bool {
+    !is_older(&daemon.version, MARKS_SINCE)
 }
 
 /// Access to the login record, which lists the hosts that may have LUN numbers cached. Cheap to clone.
@@ -52,24 +60,21 @@ impl LoginStore {
 
     /// Returns the hosts that may have cached LUNs of `replaced`, a map that a restore replaces.
     ///
-    /// A lost record looks like an empty one, and later logins create it again. So the record counts only if each daemon
-    /// that is up has [marked](Self::mark_instance) it. Otherwise, and if it is corrupt, the result stands for all hosts.
+    /// A lost record looks like an empty one, and later logins create it again. So the record counts only if it has the
+    /// [mark](Self::mark) of each daemon. Otherwise, and if it is corrupt, the result stands for all hosts.
     ///
     /// # Errors
     /// [`StoreError::Ceph`].
     pub async fn read_for_restore(&self, replaced: &LusMap) -> Result<Logins, StoreError> {
-        let targets = replaced.targets_with_luns();
-        let mut marks = BTreeMap::new();
-        self.visit(INSTANCE_PREFIX, |key, raw| {
-            let up_from = str::from_utf8(raw).ok().and_then(|text| text.parse().ok());
-            marks.insert(key.to_owned(), up_from.map(Epoch));
+        let (targets, mut marks) = (replaced.targets_with_luns(), BTreeSet::new());
+        self.visit(MARK_PREFIX, |key, _| {
+            marks.insert(key.to_owned());
             Ok(())
         })
         .await?;
-        let has_marked = |daemon: &DaemonInstance| {
-            marks.get(&instance_key(&daemon.id)).copied().flatten() >= Some(daemon.up_from)
-        };
-        if !replaced.daemons().filter(|daemon| daemon.state.is_up()).all(has_marked) {
+        // An old daemon that has stopped will never write one.
+        let mut daemons = replaced.daemons().filter(|daemon| daemon.state.is_up() || writes_mark(daemon));
+        if !daemons.all(|daemon| marks.contains(&mark_key(&daemon.id))) {
             return Ok(Logins::of_all_hosts(&targets));
         }
         match self.read(&targets).await {
@@ -78,13 +83,16 @@ impl LoginStore {
         }
     }
 
-    /// Notes in the record that the instance `me` has started. Call this once, so that a loss of the record shows.
+    /// Marks the record for the daemon `id`, which is about to register in `map`. Does nothing if an earlier instance has
+    /// done that since the last restore, so that a lost mark stays missing.
     ///
     /// # Errors
     /// [`StoreError::Ceph`]. Safe to retry.
-    pub async fn mark_instance(&self, me: &InstanceKey) -> Result<(), StoreError> {
-        let set_omap = vec![(instance_key(&me.id), Bytes::from(me.up_from.to_string()))];
-        self.write(Write { set_omap, ..Write::default() }).await
+    pub async fn mark(&self, map: &LusMap, id: &DaemonId) -> Result<(), StoreError> {
+        if map.daemon(id).is_some_and(|earlier| writes_mark(earlier) && !map.was_restored_after(earlier)) {
+            return Ok(());
+        }
+        self.write(Write { set_omap: vec![(mark_key(id), Bytes::new())], ..Write::default() }).await
     }
 
     /// Like [`read`](Self::read), but also returns the open sessions, and the hosts that have logged out.

@@ -19,6 +19,8 @@ const FIRST_DELAY: Duration = Duration::from_secs(2);
 /// The longest delay between probes. Each probe stays in the queue of an inactive placement group, where it counts
 /// against `osd_client_message_cap`.
 const DELAY_MAX: Duration = Duration::from_secs(300);
+/// The longest delay between the probes of a ping. A dropped ping makes the process's other requests probe at once.
+const STEADY_DELAY_MAX: Duration = Duration::from_secs(8);
 /// The time between the two probes that must overtake a request. The first reply brings the OSD's map, with which
 /// librados may resend the request itself.
 const SETTLE_TIME: Duration = Duration::from_millis(500);
@@ -29,7 +31,7 @@ pub enum Probing {
     /// At growing intervals.
     #[default]
     Backoff,
-    /// At a short, fixed interval. For pings, of which a client has only one in flight.
+    /// At intervals that stay short. For pings, of which a client has only one in flight.
     Steady,
     /// Like `Backoff`, for a request that an OSD may keep this long without ordering probes behind it.
     After(Duration),
@@ -86,7 +88,7 @@ impl DropDetector {
                     tokio::time::sleep_until(sent + FIRST_DELAY).await;
                     FIRST_DELAY
                 } else if matches!(probing, Probing::Steady) {
-                    FIRST_DELAY
+                    STEADY_DELAY_MAX.min(2 * delay)
                 } else {
                     DELAY_MAX.min(2 * delay)
                 }
@@ -161,7 +163,7 @@ mod tests {
             delay(Probing::Backoff, created),
             delay(Probing::Backoff, later)
         );
-        assert!(delays.0 <= 2 && delays.1 <= 3 && delays.2 <= 6, "{delays:?}");
+        assert!(delays.0 <= 8 && delays.1 <= 9 && delays.2 <= 12, "{delays:?}");
         assert!(delay(Probing::Backoff, Instant::now() + HOUR).await <= DELAY_MAX.as_secs());
     }
 }

@@ -480,9 +480,9 @@ impl<F: FrontEnd> ControlPlane<F> {
         self.shared.missing_caps.clone()
     }
 
-    /// Returns the records of this daemon's LUs that have reservations.
-    pub fn reserved_records(&self) -> Vec<lus_map::LuRecord> {
-        self.shared.reserved_records.all()
+    /// Returns the records of this daemon's LUs.
+    pub fn held_records(&self) -> Vec<lus_map::LuRecord> {
+        self.shared.held_records.all()
     }
 
     /// Returns the counter of RADOS clients that this daemon has fenced.
@@ -507,7 +507,7 @@ fn owner_state(setup: &Setup, clients: Vec<DataClient>) -> Arc<Shared> {
         control: setup.control.clone(),
         store: store.clone(),
         records: RecordStore::new(store.objects()),
-        reserved_records: Default::default(),
+        held_records: Default::default(),
         clients: Arc::new(DataClients::new(
             rados.clone(),
             me.clone(),

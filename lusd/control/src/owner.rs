@@ -13,11 +13,11 @@
 mod geometry;
 mod handover;
 pub mod handover_waiters;
+pub mod held_records;
 pub mod missing_caps;
 pub mod open_failures;
 mod pool_semaphore;
 pub mod reservations;
-pub mod reserved_records;
 
 use lusd_common::backoff::Backoff;
 use lusd_common::crash_context;
@@ -40,9 +40,9 @@ use tokio::time::Instant;
 use tracing::{Instrument, debug, info, info_span, warn};
 
 use self::handover_waiters::HandoverWaiters;
+use self::held_records::HeldRecords;
 use self::missing_caps::MissingCaps;
 use self::open_failures::{OpenFailureState, OpenFailures};
-use self::reserved_records::ReservedRecords;
 use crate::crashes::{CrashTracker, Phase};
 use crate::describe::Geometry;
 use crate::rados::clients::{ClientWatch, DataClient, DataClients};
@@ -93,8 +93,8 @@ pub struct Shared {
     pub newest: SingleFlight<Arc<LusMap>>,
     /// Access to the LUs' ownership records in RADOS.
     pub records: RecordStore,
-    /// Copies of the records with reservations, for a restore.
-    pub reserved_records: ReservedRecords,
+    /// Copies of this daemon's LU records, for a restore.
+    pub held_records: HeldRecords,
     /// Blocklists the RADOS clients of previous owners.
     pub fencer: Arc<Fencer>,
     /// The RADOS clients through which images are opened.
@@ -335,7 +335,7 @@ impl Task {
                     self.shared.crashes.forget(&lu.id);
                 }
                 self.clear_health_check();
-                self.shared.reserved_records.forget(&lu.id);
+                self.shared.held_records.forget(&lu.id);
                 self.release_claim(&wanted.lu, &mut client).await;
             }
             if wanted.gone {

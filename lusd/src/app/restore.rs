@@ -38,7 +38,7 @@ impl Running {
         stop: impl Future<Output = anyhow::Error>,
     ) -> anyhow::Result<bool> {
         let before = self.plane.map_watch().map();
-        let records = self.plane.reserved_records();
+        let records = self.plane.held_records();
         let survivor = Survivor { me: self.config.id.clone(), before: before.clone(), connected, records };
         let mut protect = pin!(self.protect_luns(&survivor));
         let has_checked = tokio::select! {

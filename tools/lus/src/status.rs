@@ -137,6 +137,9 @@ impl Status {
         }
         let _ = match self.epoch {
             Some(epoch) => writeln!(text, "    map:    e{epoch}"),
+            None if self.checks.iter().any(|check| check.code == lus_map::Code::MapLost.name()) => {
+                writeln!(text, "    map:    lost")
+            }
             None => writeln!(text, "    map:    none yet; the first change or the first daemon creates it"),
         };
         let named = match self.up.as_slice() {

@@ -127,13 +127,10 @@ impl LoginRecorder {
     /// that did not record logins.
     pub async fn run(mut self, was_here: bool) {
         let complete_from = self.complete_from(was_here).await;
-        let mut is_marked = false;
         loop {
             let epoch = *self.epoch.borrow_and_update();
             self.login_tracker.set_applied_epoch(epoch);
             let worked = self.work(epoch, complete_from).await;
-            // Without the mark, a restore only assumes more logins than there are.
-            is_marked = is_marked || self.logins.mark_instance(&self.me).await.is_ok();
             self.record_attempt(worked.as_ref().err());
             let wait = match worked {
                 Ok(()) if self.is_behind(epoch) => complete_from.max(Instant::now() + RETRY),

@@ -11,7 +11,7 @@ use std::time::Duration;
 use anyhow::anyhow;
 use lus_map::backup::EPOCHS_SKIPPED;
 use lus_map::change::restore::{conflicts, protect_luns};
-use lus_map::{ClientAddr, DaemonId, Login, Logins, LuRecord, LusMap};
+use lus_map::{ClientAddr, DaemonId, Login, Logins, Lu, LuRecord, LusMap};
 use lus_map_store::{LoginStore, MapStore, RecordStore, StoreError};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -27,6 +27,8 @@ const RECORD_TIMEOUT: Duration = Duration::from_secs(4);
 /// Polls are counted instead of time, so that a RADOS outage does not use up the wait.
 const SURVIVOR_POLLS: u32 = 60;
 const SURVIVOR_POLL: Duration = Duration::from_millis(250);
+/// How long a daemon waits for the others to store their lost records. They read the map at least this often.
+const OTHER_RECORDS_TIMEOUT: Duration = Duration::from_secs(10);
 const NO_ANSWER: &str = "RADOS does not answer";
 
 /// Whether the newest instance of a daemon is from before a restore. Its epoch may then be from another map than that of
@@ -60,6 +62,14 @@ pub async fn await_survivor(store: &MapStore, mut map: Arc<LusMap>) -> Result<Ar
     Ok(map)
 }
 
+/// [Marks](LoginStore::mark) the login record for a starting daemon. A failure does not stop the daemon: without the mark,
+/// a restore only assumes more logins than there are.
+pub async fn mark_logins(store: &MapStore, map: &LusMap, id: &DaemonId) {
+    if !matches!(timeout(RECORD_TIMEOUT, LoginStore::new(store.objects()).mark(map, id)).await, Ok(Ok(()))) {
+        warn!("cannot mark the login record: the next restore will assume that all hosts are logged in");
+    }
+}
+
 /// A daemon's knowledge of its hosts' LUNs from before a restore.
 pub struct Survivor {
     /// This daemon.
@@ -68,7 +78,7 @@ pub struct Survivor {
     pub before: Arc<LusMap>,
     /// The hosts that were connected to this daemon.
     pub connected: Vec<Login>,
-    /// The records of this daemon's LUs that have reservations.
+    /// The records of this daemon's LUs.
     pub records: Vec<LuRecord>,
 }
 
@@ -100,7 +110,10 @@ impl Survivor {
             self.update_map(store, &logins).await
         };
         let error = match timeout(TIMEOUT, attempt).await {
-            Ok(Ok(())) => return Protection::Done,
+            Ok(Ok(())) => {
+                self.await_other_records(store).await;
+                return Protection::Done;
+            }
             Ok(Err(error)) if error.is_fenced() => return Protection::Abandoned(error.into()),
             Ok(Err(error)) => error.into(),
             Err(_) => anyhow!(NO_ANSWER),
@@ -150,14 +163,37 @@ impl Survivor {
             let (records, name) = (RecordStore::new(store.objects()), self.before.lu_name(&known.lu));
             writes.spawn(async move {
                 let error = match timeout(RECORD_TIMEOUT, records.read_or_reinstate(&known)).await {
+                    Ok(Ok(found)) if found.reservations.is_untouched() => "another daemon has claimed it".to_owned(),
                     Ok(Ok(_)) => return,
                     Ok(Err(error)) => error.to_string(),
                     Err(_) => NO_ANSWER.to_owned(),
                 };
-                error!(lu = %name, %error, "cannot make sure that the pool still has the LU's reservations");
+                if !known.reservations.registrations.is_empty() {
+                    error!(lu = %name, %error, "the LU may have lost its reservations, so that a fenced host can write");
+                }
             });
         }
         writes.join_all().await;
+    }
+
+    /// Waits until the other daemons of the old map have stored their LUs' records too. This daemon could otherwise claim
+    /// one of those LUs first, without its reservations.
+    async fn await_other_records(&self, store: &MapStore) {
+        let is_served_elsewhere = |lu: &&Lu| {
+            let owner = self.before.placement(&lu.id).and_then(|at| self.before.daemon(&at.owner));
+            !lu.released && owner.is_some_and(|owner| owner.id != self.me && owner.state.is_up())
+        };
+        let records = RecordStore::new(store.objects());
+        let stored = async {
+            for lu in self.before.lus().filter(is_served_elsewhere) {
+                while matches!(records.read(&lu.id).await, Ok(None)) {
+                    sleep(SURVIVOR_POLL).await;
+                }
+            }
+        };
+        if timeout(OTHER_RECORDS_TIMEOUT, stored).await.is_err() {
+            warn!("another daemon has not stored the lost records of its LUs, which lose their reservations");
+        }
     }
 }
 

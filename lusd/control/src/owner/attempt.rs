@@ -333,9 +333,7 @@ impl Attempt<'_> {
         let shared = self.shared;
         match step {
             Step::ReadRecord => self.facts.note_record(shared.records.read(&self.lu.id).await?),
-            Step::CreateRecord => {
-                self.facts.note_record(Some(shared.records.read_or_create(&self.lu.id).await?));
-            }
+            Step::CreateRecord => self.create_record().await?,
             Step::AskMap => self.ask_map().await?,
             Step::AwaitRelease => self.await_release().await?,
             Step::Fence(addr) => self.fence(&addr).await?,
@@ -366,6 +364,29 @@ impl Attempt<'_> {
             Step::Wait(obstacle) => return Err(obstacle.into()),
             Step::Serve => {}
         }
+        Ok(())
+    }
+
+    /// Creates the LU's record. If another daemon has the image's lock, the pool has lost the record, and that daemon gets
+    /// time to store it again with the reservations.
+    async fn create_record(&mut self) -> Result<(), AcquireError> {
+        let shared = self.shared;
+        // An error shows again when the image is opened.
+        let lockers = self.client.lockers(self.lu).await.unwrap_or_default();
+        let mut others =
+            lockers.iter().filter_map(|it| it.addr.as_ref()).filter(|it| *it != self.client.addr());
+        if let Some(holder) = others.find(|addr| is_daemon_up(&shared.maps.borrow(), addr)) {
+            self.admission = Admission::default();
+            let end = Instant::now() + HANDOVER_TIMEOUT;
+            while shared.records.read(&self.lu.id).await?.is_none() {
+                if Instant::now() >= end || !is_daemon_up(&shared.maps.borrow(), holder) {
+                    warn!(%holder, "the LU record is lost, with any reservations");
+                    break;
+                }
+                tokio::time::sleep(SERVING_POLL).await;
+            }
+        }
+        self.facts.note_record(Some(shared.records.read_or_create(&self.lu.id).await?));
         Ok(())
     }
 

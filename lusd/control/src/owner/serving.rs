@@ -20,11 +20,11 @@ use tracing::{debug, error, info, warn};
 
 use super::attempt::Held;
 use super::handover::{HandoverBackoff, HandoverOutcome, HandoverReady};
+use super::held_records::has_reservations;
 use super::inspect::Inspector;
 use super::reservations::{
     RecordReservationStore, from_stored, handover_from_stored, handover_to_stored, to_stored,
 };
-use super::reserved_records::has_reservations;
 use super::snapshots::{SnapshotHung, SnapshotWorker};
 use super::{State, Task, close, has_same_image};
 use crate::rados::clients::ClientWatch;
@@ -52,7 +52,7 @@ impl Task {
     ) {
         let epoch = LuEpoch(held.record.lu_epoch.0);
         self.served = held.record.lu_epoch;
-        self.shared.reserved_records.update(&held.record);
+        self.shared.held_records.update(&held.record);
         unit.scsi.set_operation(match &held.image {
             Some(image) => image.interrupted_erase().await,
             None => Operation::None,
@@ -187,7 +187,7 @@ impl Task {
                 // Finish writing a reservation change to the LU record before the LU changes state.
                 record = changed(&mut changing) => {
                     changing = None;
-                    self.shared.reserved_records.update(&record);
+                    self.shared.held_records.update(&record);
                     held.record = record;
                 }
                 changed = self.wanted.changed(), if changing.is_none() && !is_releasing => {

@@ -10,6 +10,7 @@ use serde::Deserialize;
 use serde_json::json;
 
 use crate::cli::error::{Failure, Result};
+use crate::cli::output::print_stderr;
 use crate::cluster::session::Session;
 use crate::config::map::images::resolve_images;
 
@@ -133,7 +134,7 @@ impl PoolNames {
 }
 
 /// Lists the pools and namespaces that an image uses: its own, its data pool, then those of its parents. Stops at the
-/// first header or pool that does not exist.
+/// first header or pool that does not exist, and with a warning at one that the caller may not read.
 ///
 /// # Errors
 /// A header cannot be read for another reason.
@@ -150,6 +151,10 @@ pub(crate) async fn places(
         let keys = ReadOp::new().omap_vals_by_keys([DATA_POOL_KEY, PARENT_KEY]);
         let reply = match pool.read(&header, keys).await {
             Err(error) if error.is_not_found() => break,
+            Err(error) if error.is_permission_denied() => {
+                print_stderr(format_args!("cannot tell which pools an image needs besides its own: {error}"));
+                break;
+            }
             reply => reply?,
         };
         let data = reply.omap.get(DATA_POOL_KEY).and_then(|raw| raw.as_ref().try_into().ok());
@@ -181,9 +186,11 @@ pub(crate) async fn places_of_map(
 ) -> Result<Vec<(PoolNamespace, PoolAccess)>> {
     let local_ids: HashMap<LuId, String> = match map.meta().is_enabled() {
         true => HashMap::new(),
-        false => {
-            resolve_images(session, map).await?.found.into_iter().map(|it| (it.lu, it.image_id)).collect()
-        }
+        false => match resolve_images(session, map).await {
+            // `places` warns of these images.
+            Err(failure) if matches!(failure.errno, Errno::EPERM | Errno::EACCES) => HashMap::new(),
+            images => images?.found.into_iter().map(|it| (it.lu, it.image_id)).collect(),
+        },
     };
     let (names, mut pools, mut all) = (PoolNames::read(session).await?, HashMap::new(), BTreeSet::new());
     for lu in map.lus() {

@@ -1,14 +1,28 @@
 //! `lus lu unreserve`, and the reservation lines of `lus lu info`.
 
 use lus_map::record::{Registration, Reservations};
-use lus_map::{LuName, LuRecord};
+use lus_map::{Backend, Lu, LuName, LuRecord};
 use lus_map_store::TransitionError;
-use lusd_ceph::Errno;
+use lusd_ceph::{Errno, Image};
 
 use super::disk::no_such_lu;
 use crate::cli::error::{Failure, Result};
 use crate::cli::output::{Reply, count};
+use crate::cluster::image;
 use crate::cluster::session::Session;
+
+/// Whether a daemon that is up has the lock of the LU's image.
+async fn is_locked_by_daemon(session: &Session, lu: &Lu) -> bool {
+    let Backend::Rbd { image: spec, image_id } = &lu.backend else { return false };
+    let (Ok(map), Ok(pool)) =
+        (session.map().await, image::pool_by_id_or_name(&session.cluster, lu.pool_id, spec).await)
+    else {
+        return false;
+    };
+    let lockers = pool.list_lockers(&Image::header_object_of(image_id), "rbd_lock").await.unwrap_or_default();
+    let mut addrs = lockers.iter().filter_map(|locker| locker.addr.as_ref()?.to_string().parse().ok());
+    addrs.any(|addr| map.daemons().any(|daemon| daemon.state.is_up() && daemon.data_addrs.contains(&addr)))
+}
 
 /// Clears an LU's persistent reservation and all its registrations.
 ///
@@ -19,6 +33,12 @@ pub(super) async fn unreserve(session: &Session, name: &LuName, really: bool) ->
     let map = session.map_if_any().await?;
     let lu = map.as_ref().and_then(|map| map.lu_named(name)).ok_or_else(|| no_such_lu(name))?;
     let record = session.record(&lu.id).await?;
+    if record.is_none() && is_locked_by_daemon(session, lu).await {
+        let why = format!(
+            "the record of {name} is lost, and its owner stores it again within a minute; try again then"
+        );
+        return Err(Failure::new(Errno::EAGAIN, why));
+    }
     let Some(record) = record.filter(|record| !record.reservations.registrations.is_empty()) else {
         return Ok(Reply::done(format!("logical unit {name} has no registrations")));
     };

@@ -34,7 +34,7 @@ fn registration(id: &str, nonce: u32) -> Register {
         id: id.parse().unwrap(),
         portals: Vec::new(),
         hostname: String::new(),
-        version: String::new(),
+        version: env!("CARGO_PKG_VERSION").to_owned(),
         control_addr: format!("127.0.0.1:0/{nonce}").parse().unwrap(),
         data_addrs: Vec::new(),
         peer: None,
@@ -59,9 +59,10 @@ async fn fixture(connected: Vec<Login>) -> (Survivor, Memory, MapStore) {
 }
 
 /// Marks the login record as the given daemons of the old map have done when they started.
-async fn mark(survivor: &Survivor, store: &MapStore, daemons: &[&str]) {
-    for daemon in survivor.before.daemons().filter(|daemon| daemons.contains(&daemon.id.as_str())) {
-        LoginStore::new(store.objects()).mark_instance(&daemon.key()).await.unwrap();
+async fn mark(store: &MapStore, daemons: &[&str]) {
+    let map = store.latest().await.unwrap();
+    for id in daemons {
+        LoginStore::new(store.objects()).mark(&map, &id.parse().unwrap()).await.unwrap();
     }
 }
 
@@ -72,7 +73,7 @@ async fn is_mapped(store: &MapStore) -> bool {
 #[tokio::test]
 async fn lun_stays_mapped_only_if_the_login_record_shows_that_no_host_knows_it() {
     let (survivor, memory, store) = fixture(Vec::new()).await;
-    mark(&survivor, &store, &["a", "c"]).await;
+    mark(&store, &["a", "c"]).await;
     assert!(matches!(survivor.protect(&store).await, Protection::Done));
     assert!(is_mapped(&store).await);
     memory.edit(LOGINS_OBJECT, |record| {
@@ -86,13 +87,32 @@ async fn lun_stays_mapped_only_if_the_login_record_shows_that_no_host_knows_it()
 async fn lun_is_unmapped_if_the_login_record_is_missing_or_younger_than_a_daemon() {
     for marked in [&[][..], &["a"], &["c"]] {
         let (survivor, _, store) = fixture(Vec::new()).await;
-        mark(&survivor, &store, marked).await;
+        mark(&store, marked).await;
         assert!(matches!(survivor.protect(&store).await, Protection::Done));
         assert!(!is_mapped(&store).await, "{marked:?}");
         let history = store.increments(Epoch(0), store.latest().await.unwrap().epoch()).await.unwrap();
         let remedy = format!("logged out: lus lun map {TARGET} null:restored --lun 0");
         assert!(history.iter().any(|increment| increment.why.ends_with(&remedy)));
     }
+}
+
+#[tokio::test]
+async fn lost_login_record_stays_untrusted_when_the_daemons_stop_or_start_again() {
+    let store = store_with(&Memory::default(), "known", 1).await;
+    let (record, a) = (LoginStore::new(store.objects()), registration("a", 1));
+    let is_trusted = async || {
+        let logins = record.read_for_restore(&store.latest().await.unwrap()).await.unwrap();
+        logins == Logins::default()
+    };
+    let unused = store.latest().await.unwrap();
+    let map = store.update(|map, origin| daemon::register(map, origin, &a)).await.unwrap().map;
+    let up_from = map.daemon(&a.id).unwrap().up_from;
+    let map = store.update(|map, origin| daemon::retire(map, origin, (&a.id, up_from))).await.unwrap().map;
+    assert!(!is_trusted().await);
+    mark_logins(&store, &map, &a.id).await;
+    assert!(!is_trusted().await);
+    mark_logins(&store, &unused, &a.id).await;
+    assert!(is_trusted().await, "the first start writes the mark");
 }
 
 #[tokio::test]

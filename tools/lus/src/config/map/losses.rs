@@ -15,6 +15,8 @@ use crate::cluster::session::Session;
 /// How long the command waits for the daemons' check of the LUNs. A daemon that lacks the old map registers only after 15 s,
 /// so one that registers within this time has made the check.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(8);
+/// A placement group that is still down must not block the restore for the sake of a note.
+const SURVEY_TIMEOUT: Duration = Duration::from_secs(20);
 const CHECK_POLL: Duration = Duration::from_millis(250);
 
 /// The effects of a restore on another cluster.
@@ -39,6 +41,12 @@ pub(super) fn unmapped_lun(restored: &LusMap, lun: &LunMapping) -> String {
 /// Describes the state that the pool has lost with the map, and that `backup` lacks. Call this before the daemons get the
 /// restored map, because they then create new records.
 pub(super) async fn lost_state(session: &Session, backup: &LusMap) -> Vec<String> {
+    timeout(SURVEY_TIMEOUT, find_lost_state(session, backup)).await.unwrap_or_else(|_| {
+        vec!["a part of the pool does not answer, so reservations and snapshot holds may be lost; see doc/backup.md".to_owned()]
+    })
+}
+
+async fn find_lost_state(session: &Session, backup: &LusMap) -> Vec<String> {
     let mut missing = 0;
     for lu in backup.lus().filter(|lu| backup.placement(&lu.id).is_some()) {
         missing += usize::from(matches!(session.record(&lu.id).await, Ok(None)));
@@ -94,6 +102,8 @@ pub(super) async fn await_checked_luns(
         }
     };
     let Ok(latest) = timeout(CHECK_TIMEOUT, checked).await else { return vec![UNCHECKED.to_owned()] };
+    // Daemons that had a deleted pool could not confirm the restore.
+    let _ = session.confirm_everything().await;
     let kept: BTreeSet<_> = latest.all_luns().map(LunMapping::key).collect();
     let unmapped = restored.all_luns().filter(|lun| !kept.contains(&lun.key()));
     let mut notes = Vec::from_iter(unmapped.map(|lun| unmapped_lun(restored, lun)));

@@ -1,23 +1,19 @@
-//! The daemon's copies of the LU records that have reservations. A backup lacks reservations, so after a loss of the map's
-//! pool only these copies keep a fenced host away from its disk.
+//! The daemon's copies of its LUs' records. A backup lacks reservations, so after a loss of the map's pool only these
+//! copies keep a fenced host away from its disk.
 
 use std::collections::BTreeMap;
 
 use lus_map::{LuId, LuRecord};
 use parking_lot::Mutex;
 
-/// The newest record of each LU that is placed on this daemon, has been served here, and has reservations.
+/// The newest record of each LU that is placed on this daemon, and has been served here.
 #[derive(Default)]
-pub struct ReservedRecords(Mutex<BTreeMap<LuId, LuRecord>>);
+pub struct HeldRecords(Mutex<BTreeMap<LuId, LuRecord>>);
 
-impl ReservedRecords {
+impl HeldRecords {
     /// Notes the record of an LU that this daemon holds.
     pub(super) fn update(&self, record: &LuRecord) {
-        if has_reservations(record) {
-            self.0.lock().insert(record.lu, record.clone());
-        } else {
-            self.forget(&record.lu);
-        }
+        self.0.lock().insert(record.lu, record.clone());
     }
 
     /// Drops the copy of an LU that another daemon may serve.
