@@ -140,7 +140,7 @@ pub(crate) async fn is_fenced(session: &Session, lock: &Lock) -> bool {
 ///
 /// # Errors
 /// Any monitor error.
-async fn fence(cluster: &Cluster, addr: &ClientAddr) -> Result<()> {
+pub(crate) async fn fence(cluster: &Cluster, addr: &ClientAddr) -> Result<()> {
     let malformed = || Failure::new(Errno::EIO, format!("'{addr}' is not the address of a RADOS client"));
     let client = addr.as_str().parse().map_err(|_| malformed())?;
     Ok(cluster.blocklist_add(&client, EXPIRE).await?)

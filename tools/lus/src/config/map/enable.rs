@@ -6,7 +6,7 @@ use lusd_ceph::Errno;
 
 use super::copies::{Candidate, MirroredDisk};
 use super::images::{Images, resolve_images};
-use super::{arrival, copies, host_steps};
+use super::{arrival, copies, host_steps, leftover_locks};
 use crate::cli::error::{Failure, Result};
 use crate::cli::options::Really;
 use crate::cli::output::{Reply, first_few};
@@ -80,6 +80,7 @@ impl EnableArgs {
             disk.image.accept(forced.contains(&&disk.name)).await?;
             notes.extend(warning(disk).filter(|_| !forced.contains(&&disk.name)));
         }
+        leftover_locks::extend_fences_of_daemons(session, &map).await?;
         let locked = foreign_locks(session, &map, &images).await?;
         let lacking = caps::lacking_users(session, &map).await?;
         let mut enabled = session.change(change::enable::enable).await?.into_reply();

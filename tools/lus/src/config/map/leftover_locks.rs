@@ -1,4 +1,4 @@
-//! Frees the images that an interrupted promotion has left locked.
+//! Fences the dead clients that have left images locked, before the disks are served at this site.
 //!
 //! librbd makes an image primary before it releases the lock. If `lus` or `rbd` is killed in between, the daemons would
 //! take its lock for that of another user of the image, and never serve the disk.
@@ -87,6 +87,22 @@ async fn remove_short_entry(session: &Session, holder: &ClientAddr) -> Result<()
     if takeover::blocklist_entry(&session.cluster, holder).await?.is_some_and(|entry| !entry.is_permanent()) {
         let remove = json!({"prefix": "osd blocklist", "blocklistop": "rm", "addr": holder.as_str()});
         session.cluster.mon_command(remove.to_string()).await?;
+    }
+    Ok(())
+}
+
+/// Makes the fences of this site's dead daemons permanent. The demotion of their images has broken their locks, so librbd has
+/// blocklisted them for an hour, which health would report as a missing fence. The map must be disabled.
+///
+/// # Errors
+/// Any monitor error.
+pub(super) async fn extend_fences_of_daemons(session: &Session, map: &LusMap) -> Result<()> {
+    let short = session.cluster.blocklist().await?.into_iter().filter(|entry| !entry.is_permanent());
+    for client in short.filter_map(|entry| entry.addr.to_string().parse::<ClientAddr>().ok()) {
+        if map.daemons().any(|daemon| daemon.unfenced().any(|known| *known == client)) {
+            remove_short_entry(session, &client).await?;
+            takeover::fence(&session.cluster, &client).await?;
+        }
     }
     Ok(())
 }
