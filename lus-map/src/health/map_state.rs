@@ -49,7 +49,7 @@ pub(super) fn stale(map: &LusMap, newest: Option<Epoch>, unknown: &[LuRecord]) -
     let is_configured = map.lus().next().is_some() || map.targets().next().is_some();
     let confirm = if is_configured { " --confirm replace-map" } else { "" };
     let remedies = [
-        format!("to restore the correct map: lus map restore FILE{confirm}"),
+        "to restore the correct map: lus map restore FILE".to_owned() + confirm,
         "only if you have no backup, log the hosts out and restart the daemons, as doc/backup.md describes"
             .to_owned(),
     ];

@@ -1,6 +1,7 @@
 //! Checks that the daemons' cephx caps cover an image's pools, so that `lus` never creates an LU that the daemons
 //! cannot serve.
 
+use std::collections::hash_map::Entry;
 use std::collections::{BTreeSet, HashMap};
 
 use lus_map::caps::{self, Caps, PoolAccess, PoolNamespace};
@@ -196,13 +197,13 @@ pub(crate) async fn places_of_map(
     for lu in map.lus() {
         let Backend::Rbd { image, image_id } = &lu.backend else { continue };
         let key = (image.pool(), image.namespace());
-        if !pools.contains_key(&key) {
+        if let Entry::Vacant(entry) = pools.entry(key) {
             let namespace = Some(image.namespace()).filter(|namespace| !namespace.is_empty());
             let pool = match session.cluster.pool(image.pool(), namespace).await {
                 Err(error) if error.is_not_found() => None,
                 pool => Some(pool?),
             };
-            pools.insert(key, pool);
+            entry.insert(pool);
         }
         if let Some(pool) = &pools[&key] {
             all.extend(places(session, &names, pool, local_ids.get(&lu.id).unwrap_or(image_id)).await?);
