@@ -93,8 +93,8 @@ impl Remembered {
     }
 
     /// Gives the name `new` in `target` the remembered mappings of the host `old`. Those stay too, in case the old name
-    /// returns. A read-only mode that `new` has had itself stays.
-    pub fn copy_mappings(&mut self, target: &Iqn, (old, new): (&Iqn, &Iqn)) {
+    /// returns. A read-only mode that `new` has had itself stays. Returns the same as [`add_removals`](Self::add_removals).
+    pub fn copy_mappings(&mut self, access: &Access<'_>, target: &Iqn, (old, new): (&Iqn, &Iqn)) -> usize {
         for (entry, removal) in self.entries.clone() {
             if let Entry::Mapping(of, Some(host), disk) = entry
                 && (&of, &host) == (target, old)
@@ -105,6 +105,7 @@ impl Remembered {
                 self.entries.insert(Entry::Mapping(of, Some(new.clone()), disk), copy);
             }
         }
+        self.trim(access)
     }
 
     /// Forgets a disk whose image is deleted, and its mappings.

@@ -14,7 +14,7 @@ const NOTICES_OBJECT: &str = "lus_notices";
 /// Has the omap keys of the acknowledged notices, without values.
 const ACKNOWLEDGED_OBJECT: &str = "lus_acknowledged";
 /// Maximum number of notices in one read or write. Health shows the others once these are acknowledged.
-const PAGE: u64 = 64;
+const PAGE: u64 = 1024;
 
 /// One line of `LUS_RESTRICTION_DROPPED`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -66,28 +66,26 @@ impl MapStore {
         Ok(added)
     }
 
-    /// Acknowledges and removes the notices of `target`, or all. Returns their number.
+    /// Acknowledges and removes the first notices of `target`, or the first of all, which are those that health shows.
+    /// Returns their number.
     ///
     /// # Errors
     /// [`StoreError::Ceph`]. Safe to retry.
     pub async fn remove_notices(&self, target: Option<&Iqn>) -> Result<usize, StoreError> {
-        let mut removed = 0;
-        loop {
-            let remove_omap =
-                Vec::from_iter(self.first_notices(target).await?.into_iter().map(|(key, _)| key));
-            if remove_omap.is_empty() {
-                return Ok(removed);
-            }
-            removed += remove_omap.len();
-            let set_omap = remove_omap.iter().map(|key| (key.clone(), Bytes::new())).collect();
-            let write = Write { set_omap, ..Write::default() };
-            match write_or_create(&*self.inner.objects, ACKNOWLEDGED_OBJECT, write).await {
-                // A full pool refuses a new object. The warning then ends, but may return.
-                Err(error) if [Errno::ENOSPC, Errno::EDQUOT].contains(&error.errno()) => {}
-                written => written?,
-            }
-            self.inner.objects.write(NOTICES_OBJECT, Write { remove_omap, ..Write::default() }).await?;
+        let remove_omap = Vec::from_iter(self.first_notices(target).await?.into_iter().map(|(key, _)| key));
+        let removed = remove_omap.len();
+        if removed == 0 {
+            return Ok(0);
         }
+        let set_omap = remove_omap.iter().map(|key| (key.clone(), Bytes::new())).collect();
+        let write = Write { set_omap, ..Write::default() };
+        match write_or_create(&*self.inner.objects, ACKNOWLEDGED_OBJECT, write).await {
+            // A full pool refuses a new object. The warning then ends, but may return.
+            Err(error) if [Errno::ENOSPC, Errno::EDQUOT].contains(&error.errno()) => {}
+            written => written?,
+        }
+        self.inner.objects.write(NOTICES_OBJECT, Write { remove_omap, ..Write::default() }).await?;
+        Ok(removed)
     }
 
     async fn first_notices(&self, target: Option<&Iqn>) -> Result<Vec<(String, String)>, StoreError> {

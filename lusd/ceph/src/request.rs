@@ -44,7 +44,7 @@ impl Pool {
     }
 
     /// Awaits a request that must not be repeated. A dropped or abandoned one is cancelled, because librados would keep
-    /// it, and resend it at the next change of its placement group.
+    /// it, and resend it at the next change of its placement group. Only a notify cannot be cancelled.
     pub(crate) async fn await_once<S>(
         &self,
         op: &'static str,
@@ -57,7 +57,7 @@ impl Pool {
         done.ok_or_else(|| dropped(op, oid))?.ok_or(Error::Shutdown { op })
     }
 
-    /// Runs a blocking call that sends one request for `oid`. A dropped call cannot be cancelled, and keeps its thread.
+    /// Runs a blocking call that sends one request for `oid`. A dropped call cannot be cancelled, and keeps its thread and its permit.
     pub(crate) async fn blocking_on<T: Send + 'static>(
         &self,
         op: &'static str,

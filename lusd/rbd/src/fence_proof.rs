@@ -25,7 +25,7 @@ pub struct LibradosProofs {
     slot: Slot,
 }
 
-/// Allows one operation on the stored verdicts at a time. librados keeps a write whose caller has timed out.
+/// Allows one operation on the stored verdicts at a time. An OSD may still execute a write whose caller has timed out.
 #[derive(Default)]
 struct Slot(Arc<Mutex<()>>);
 

@@ -382,6 +382,8 @@ mod tests {
         let root = command();
         for line in [
             "lu rm p/a monday --yes-i-really-mean-it",
+            "lu rm -p p a monday --yes-i-really-mean-it",
+            "lu remove -p p a monday",
             "lu add p/a p/b --serial x",
             "lun map iqn.t p/a p/b --lun=1",
             "lun map iqn.t p/a iqn.a",

@@ -11,6 +11,8 @@ const NAMED_ARGUMENTS: [(&str, &str); 4] =
     [("--image", "lu"), ("--size", "size"), ("-s", "size"), ("--snap", "snapshot")];
 /// The options of `rbd` that give the pool of the disk.
 const POOL_OPTIONS: [&str; 2] = ["--pool", "-p"];
+/// The commands whose further disks need their pools. A stray word, such as a snapshot's name, must not cost a disk.
+const FULL_NAMES_ONLY: [&str; 4] = ["lu rm", "lu trash", "lu release", "lu flatten"];
 /// Other names of subcommands.
 const ALIASES: [(&str, &str); 7] = [
     ("ls", "list"),
@@ -195,7 +197,10 @@ impl<'a> Line<'a> {
             let is_last = at + 1 == self.positional.len();
             fits && (next.get_id() != "daemon" || is_last || self.positional.len().is_multiple_of(2))
         });
-        at > 0 && super::several::takes_disks(&self.path.join(" ")) && !is_disk(word) && !is_next_argument
+        let path = self.path.join(" ");
+        let takes_bare_names =
+            super::several::takes_disks(&path) && !FULL_NAMES_ONLY.contains(&path.as_str());
+        at > 0 && takes_bare_names && !is_disk(word) && !is_next_argument
     }
 
     /// The number of positional arguments that the command has.

@@ -11,7 +11,8 @@ use crate::cli::output::{count, print_stderr};
 
 fn notice(target: Option<&Iqn>, subject: String, problem: &str, is_once: bool) -> Notice {
     let option = target.map(|target| command!(" --target {}", target)).unwrap_or_default();
-    let text = format!("{problem}; to end this warning: lus restriction ack{option}");
+    let ended = if target.is_some() { "this warning" } else { "this warning, and with it all the others" };
+    let text = format!("{problem}; to end {ended}: lus restriction ack{option}");
     Notice { target: target.cloned(), subject, text, is_once }
 }
 
@@ -23,7 +24,11 @@ pub(crate) fn of_guess(end: &Ended, map: &LusMap) -> Notice {
     let problem =
         format!("{successor} lacks {lacked}, which it may have replaced through the REST API{remedy}");
     let host = successor.host().filter(|host| entry.host() != Some(host));
-    let subject = lacked + &host.map(|host| format!(" for {host}")).unwrap_or_default();
+    // An acknowledgement covers one replacement, and not a later host of the same name.
+    let created =
+        successor.target().zip(host).and_then(|(target, host)| Some(map.host(target, host)?.created.0));
+    let subject =
+        lacked + &host.map(|host| format!(" for {host} {}", created.unwrap_or(0))).unwrap_or_default();
     notice(successor.target(), subject, &problem, true)
 }
 

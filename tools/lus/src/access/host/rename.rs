@@ -94,7 +94,11 @@ impl NewName {
             session.change_secrets(|stored| self.copy_keys(stored, target, old, session.now())).await?;
             session.await_secrets_on_old_daemons(&map).await?;
         }
-        let copied = session.store().edit_remembered(|all| all.copy_mappings(target, (old, new))).await;
+        let (access, mut evicted) = (lus_map::access::Access::new(&map, secrets.as_ref()), 0);
+        let copied = session
+            .store()
+            .edit_remembered(|all| evicted = all.copy_mappings(&access, target, (old, new)))
+            .await;
         let changed = match session.change(rename).await {
             Ok(changed) => changed,
             Err(failure) => {
@@ -110,6 +114,7 @@ impl NewName {
             session.change_secrets(|stored| self.copy_keys(stored, target, old, session.now())).await?;
         }
         let mut notes = self.advice(&changed.map, target, old, &latest);
+        notes.extend(crate::cluster::commit::eviction_warning(evicted));
         notes.extend(copied.err().map(|error| {
             format!("the read-only modes of the host's unmapped disks may stay with the old name: {error}")
         }));
