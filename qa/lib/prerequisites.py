@@ -50,6 +50,7 @@ EXTRA: dict[str, tuple[Group, ...]] = {
     "nvme-admin": ({"openssl": "openssl"},),
     "one-pool-hangs": (packages.BUILD,),
     "operations": (_REST_API,),
+    "outage-calls": (_REST_API,),
     "outage-end": ({"nftables": "nft"},),
     "outages-linux": (packages.VM,),
     "packages": _SYSTEM,

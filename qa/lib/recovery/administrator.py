@@ -17,6 +17,8 @@ from recovery.site import IDS, NAMESPACE, POOL, WAIT_S, Site, each
 BACKUP = "backup.json"
 # The arguments of commands that advice names in a sentence, as in "check each shared disk with lus lu info".
 _OBJECTS = {"lus lu info": SHARED}
+# A refusal with these words asks for patience.
+_NOT_YET = "not yet"
 
 
 class Administrator:
@@ -70,7 +72,7 @@ class Administrator:
         self.owed += [command for command in advice.commands(output) if command not in self.owed]
 
     def type(self, site: Site, text: str, repeat: bool = False, page: str | None = None) -> None:
-        """Runs a command, which must succeed. After a refusal, it takes the steps that LUS prints. `page` must name the options that they add."""
+        """Runs a command, which must succeed as it stands. Only a command of a `page` may be refused, if the page and LUS say what to do then."""
         text = f"{text} {_OBJECTS[text]}" if text in _OBJECTS else text
         # Some advice only names a command, and leaves out its arguments.
         lines = [f"{line} " for line in (text, *self._expand(site, text))]
@@ -83,12 +85,12 @@ class Administrator:
 
     def _succeed(self, site: Site, line: str, repeat: bool, page: str | None) -> None:
         deadline = time.monotonic() + WAIT_S
-        while (done := self.shell(site, line)).returncode and repeat and time.monotonic() < deadline:
+        while (done := self.shell(site, line)).returncode and (repeat or _NOT_YET in done.stderr) and time.monotonic() < deadline:
             time.sleep(3)
-        if done.returncode and not repeat and line.startswith("lus "):
+        if done.returncode and page and not repeat and line.startswith("lus "):
             self.said += done.stdout
             if options := advice.options(done.stdout):
-                unknown = [word for word in re.split("[ ,]", options) if page and word not in runbook.text_of(page)]
+                unknown = [word for word in re.split("[ ,]", options) if word not in runbook.text_of(page)]
                 qa.require(not unknown, f"`{line}` needs {options}, which {page} does not mention:\n{done.stdout}")
                 done = self.shell(site, f"{line} {options}")
             elif remedies := advice.commands(done.stderr):

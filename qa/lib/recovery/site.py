@@ -5,6 +5,7 @@ import contextlib
 import pathlib
 import shutil
 import signal
+import time
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, TypeVar
 
@@ -26,6 +27,8 @@ SPARE_OSD = 2
 OPTIONS = ("paxos_propose_interval=0.1", "osd_pool_default_size=1")
 # Health asks for these if a host uses TLS.
 SECURE = ("lus_peer_mode=secure", "ms_client_mode=secure", "ms_cluster_mode=secure")
+# The PGs stay lost for this long, so that the daemons' requests wait for them. Their creation then drops those requests.
+LOST_S = 5
 # Guards against a hang.
 WAIT_S = 120
 Item = TypeVar("Item")
@@ -93,6 +96,10 @@ class Site(sites.Site):
         qa.run(["ceph-osd", "--mkfs", "-i", SPARE_OSD, "-c", self.made.conf, "--osd-uuid", uuid, "--no-mon-config"], env=procs.clean_environment())
         self.made.process(name).start(self.made.argv(name))
         qa.await_true(f"the new {name} is up", lambda: self.mon("osd dump")["osds"][SPARE_OSD]["up"], WAIT_S, pause=0.5)
+        # A recreated PG with a single OSD can stay `laggy` for ever.
+        for setting, value in (("crush_rule", "kept"), ("size", "2")):
+            self.mon("osd pool set", pool=LUS_POOL, var=setting, val=value)
+        time.sleep(LOST_S)
         for pg in pgs:
             self.mon("osd force-create-pg", pgid=pg, yes_i_really_mean_it=True)
         # This waits for all PGs of the pool.
