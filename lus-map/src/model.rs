@@ -39,7 +39,7 @@ use crate::value::time::Timestamp;
 
 /// The writer level (map format version) of this version of LUS. This version may modify only map entries whose
 /// `min_writer` is at most this level.
-pub const WRITER: u32 = 12;
+pub const WRITER: u32 = 13;
 /// The lowest writer level (map format version). Used as `min_writer` of map entries that older versions of LUS can
 /// rewrite without losing anything.
 pub(crate) const BASE_WRITER: u32 = 1;
@@ -57,7 +57,12 @@ pub const FEATURES: &[&str] = &[
     nvme::NVME_TLS,
     lun_quarantine::REUSED_LUNS,
     limits::READ_WRITE_LIMITS,
+    REGISTER_BY_NAME,
 ];
+/// The required feature of [`Host::register_by_name`]. An older daemon would deny the host the use of its registrations.
+pub(crate) const REGISTER_BY_NAME: &str = "register-by-name";
+/// The writer level that supports [`REGISTER_BY_NAME`].
+pub(crate) const REGISTER_BY_NAME_WRITER: u32 = 13;
 /// Maximum number of networks in one address rule.
 pub const ALLOWED_MAX: usize = 256;
 /// Maximum number of networks in the portal restriction of a host or group.
@@ -376,6 +381,9 @@ pub struct Host {
     /// Whether the host must connect with TLS. Its keys are in the secrets, and without one it cannot connect.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub tls: bool,
+    /// Whether the host's new SCSI registrations belong to its name, whatever the ISID.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub register_by_name: bool,
 }
 
 impl Host {
@@ -388,11 +396,13 @@ impl Host {
     /// version of LUS, is kept.
     pub(crate) fn update_min_writer(&mut self) {
         let needs = match () {
+            () if self.register_by_name => REGISTER_BY_NAME_WRITER,
             () if self.limits.is_directional() => limits::READ_WRITE_LIMITS_WRITER,
             () if self.group.is_some() || !self.portals.is_empty() => GROUP_WRITER,
             () => BASE_WRITER,
         };
-        let is_derived = [GROUP_WRITER, limits::READ_WRITE_LIMITS_WRITER].contains(&self.min_writer);
+        let is_derived = [GROUP_WRITER, limits::READ_WRITE_LIMITS_WRITER, REGISTER_BY_NAME_WRITER]
+            .contains(&self.min_writer);
         self.min_writer = if is_derived { needs } else { self.min_writer.max(needs) };
     }
 }

@@ -27,7 +27,9 @@ use std::fmt;
 pub use barriers::{BARRIERS_MAX, Barrier, Barriers, Preempted};
 pub use handover::{HANDOVER_TIMEOUT, Handover, handover};
 use prost::Message;
-pub use reservations::{REGISTRATIONS_MAX, RESERVATIONS_WRITER, Registration, ReservationKind, Reservations};
+pub use reservations::{
+    ANY_ISID, REGISTRATIONS_MAX, RESERVATIONS_WRITER, Registration, ReservationKind, Reservations,
+};
 use serde::Serialize;
 pub use unsettled::{HandoverState, Nexus, PendingUnitAttentions};
 

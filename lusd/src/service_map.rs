@@ -9,12 +9,13 @@ use lus_map::health::code::{
 };
 use lus_map::health::overview::OVERVIEW_KEY;
 use lus_map::liveness::connectivity::{LINKS_KEY, Links};
-use lus_map::{Code, DaemonId, Epoch, HealthSubject, LusMap};
+use lus_map::{Code, DaemonId, Epoch, HealthSubject, LusMap, command};
 use lusd_block::stats::io::{Kind, Sums};
 use lusd_ceph::Cluster;
 use lusd_common::health::HealthChecks;
 use lusd_control::map::reconcile::Counts;
 use lusd_peer::LinkSnapshot;
+use lusd_tasks::lost_registrations::LostRegistration;
 use tokio::sync::watch;
 use tracing::warn;
 
@@ -87,6 +88,13 @@ fn update_health_checks(service: &DataPath) {
         (HealthSubject::Host { initiator, target: None, key: String::new() }, text)
     });
     service.block.health_checks.replace(Code::HostDetour, detours);
+    let lost = service.tasks.lost_registrations.list(lusd_common::clock::now()).into_iter().map(|lost| {
+        let LostRegistration { host, target, lu } = lost;
+        let remedy = command!("lus host register-by-name {} {} on", target, host);
+        let text = format!("{host} got a reservation conflict on {lu}, because it registered under another ISID; if it is a virtual machine, clear its keys and run: {remedy}");
+        (HealthSubject::Host { initiator: host, target: Some(target), key: lu }, text)
+    });
+    service.block.health_checks.replace(Code::HostRegistration, lost);
 }
 
 /// Returns, as JSON, the reachability of each peer daemon, and the daemon that Raft has elected as the next leader.

@@ -70,10 +70,9 @@ pub fn returning_key(before: &Access<'_>, ended: &Ended) -> Option<Subject> {
     }
 }
 
-/// Whether `ended` is a limit that [`with_limits`] can give back.
+/// Whether `ended` is a limit, or another setting that rejects no request, that [`with_limits`] can give back.
 pub fn is_returning_limit(before: &Access<'_>, after: &Access<'_>, ended: &Ended) -> bool {
-    matches!(ended.restriction, Restriction::Limits(_))
-        && place(before, ended).is_some_and(|entry| takes_limits(after.map, &entry))
+    !ended.restriction.denies() && place(before, ended).is_some_and(|entry| takes_limits(after.map, &entry))
 }
 
 /// Extends `change`, one of the steps of a file, by those of the returning `limits` whose host or disk exists after it.
@@ -91,15 +90,19 @@ pub fn with_limits(map: &LusMap, change: Change, limits: &[Ended]) -> Result<Cha
             *all = stricter(*all, limits);
         }
     }
-    let steps = [true, false].into_iter().map(|is_first| {
-        let wanted = &wanted;
+    let wanted =
+        Vec::from_iter(wanted.into_iter().map(|(entry, limits)| (entry, Restriction::Limits(limits))));
+    let by_name = limits.iter().filter(|it| it.restriction == Restriction::RegisterByName);
+    let by_name = Vec::from_iter(by_name.map(|it| (&it.successor, Restriction::RegisterByName)));
+    // A draft reads its entries from the map, so each kind needs its own step.
+    let steps = [None, Some(&wanted), Some(&by_name)].into_iter().map(|step| {
         move |map: &LusMap, origin: &Origin| {
-            if is_first {
+            let Some(wanted) = step else {
                 return Ok(Change::Make { increment: increment.clone(), message: String::new() });
-            }
+            };
             let mut draft = Draft::new(map, origin);
-            for (entry, limits) in wanted {
-                restrict(&mut draft, map, entry, &Restriction::Limits(*limits));
+            for (entry, restriction) in wanted {
+                restrict(&mut draft, map, entry, restriction);
             }
             draft.finish(String::new(), String::new())
         }
@@ -153,6 +156,7 @@ fn restrict(draft: &mut Draft<'_>, map: &LusMap, place: &Entry, restriction: &Re
                         (both(map.portals_of(&host), rule, NETWORKS_MAX)?, false);
                 }
                 Restriction::Tls => host.tls = true,
+                Restriction::RegisterByName => host.register_by_name = (!target.is_nqn()).then_some(true)?,
                 Restriction::Limits(limits) => {
                     host.limits = Some(stricter(host.limits, *limits)).filter(|it| *it != host.limits)?
                 }

@@ -23,6 +23,7 @@ impl Ended {
             Restriction::Key => ("auth set", String::new()),
             Restriction::Limits(limits) => ("limit", limit_options(*limits)),
             Restriction::ReadOnly => ("map", " --replace --read-only".to_owned()),
+            Restriction::RegisterByName => ("register-by-name", " on".to_owned()),
             Restriction::HostList => return None,
         };
         let target = self.successor.target().filter(|target| map.target(target).is_some())?;
@@ -50,6 +51,7 @@ impl Ended {
             Restriction::Key => ("auth rm", ""),
             Restriction::Limits(_) => ("limit", " --off"),
             Restriction::ReadOnly => ("map", " --replace"),
+            Restriction::RegisterByName => ("register-by-name", " off"),
             Restriction::HostList => return None,
         };
         Some(command_on(&self.successor, verb, map)? + options)

@@ -29,6 +29,8 @@ pub enum Restriction {
     Limits(Limits),
     /// Writes are rejected.
     ReadOnly,
+    /// SCSI registrations belong to the host's name. This rejects no request, but a host that returns depends on it.
+    RegisterByName,
 }
 
 /// The restrictions of one [`Entry`](super::Entry). The default has none.
@@ -42,6 +44,7 @@ pub struct Rules {
     pub key: bool,
     pub limits: Limits,
     pub read_only: bool,
+    pub register_by_name: bool,
 }
 
 impl Rules {
@@ -55,11 +58,18 @@ impl Rules {
         let Some(host) = map.host(target, host) else { return map.target(target)?.open.then(Self::default) };
         #[rustfmt::skip]
         let Host {
-            allow, tls, limits,
+            allow, tls, limits, register_by_name,
             portals: _, group: _, portals_of_group: _, min_writer: _, target: _, initiator: _, created: _,
         } = host;
         let portals = map.portals_of(host).to_vec();
-        Some(Self { sources: allow.clone(), portals, tls: *tls, limits: *limits, ..Self::default() })
+        Some(Self {
+            sources: allow.clone(),
+            portals,
+            tls: *tls,
+            limits: *limits,
+            register_by_name: *register_by_name,
+            ..Self::default()
+        })
     }
 
     /// Each member has its own mappings of the group's LUNs.
@@ -90,7 +100,7 @@ impl Rules {
 
     /// Lists the restrictions.
     pub fn restrictions(&self) -> impl Iterator<Item = Restriction> + use<> {
-        let Self { host_list, sources, portals, tls, key, limits, read_only } = self;
+        let Self { host_list, sources, portals, tls, key, limits, read_only, register_by_name } = self;
         [
             host_list.then_some(Restriction::HostList),
             (!sources.is_empty()).then(|| Restriction::Sources(sources.clone())),
@@ -99,6 +109,7 @@ impl Rules {
             key.then_some(Restriction::Key),
             (!limits.is_none()).then_some(Restriction::Limits(*limits)),
             read_only.then_some(Restriction::ReadOnly),
+            register_by_name.then_some(Restriction::RegisterByName),
         ]
         .into_iter()
         .flatten()
@@ -136,16 +147,17 @@ impl Restriction {
                 pairs.all(|(old, new)| old.is_none_or(|old| new.is_some_and(|new| new <= old)))
             }),
             Self::ReadOnly => one.read_only || other.read_only,
+            Self::RegisterByName => one.register_by_name || other.register_by_name,
         }
     }
 
-    /// Whether the restriction rejects requests. One that only delays them neither widens nor revokes access by a change.
+    /// Whether the restriction rejects requests. A change of any other neither widens nor revokes access.
     pub fn denies(&self) -> bool {
         match self {
             Self::HostList | Self::Sources(_) | Self::Portals(_) | Self::Tls | Self::Key | Self::ReadOnly => {
                 true
             }
-            Self::Limits(_) => false,
+            Self::Limits(_) | Self::RegisterByName => false,
         }
     }
 }
@@ -201,6 +213,7 @@ impl fmt::Display for Restriction {
             Self::Key => f.write_str("authentication"),
             Self::Limits(limits) => write!(f, "limits ({limits})"),
             Self::ReadOnly => f.write_str("read-only mode"),
+            Self::RegisterByName => f.write_str("registration by name"),
         }
     }
 }

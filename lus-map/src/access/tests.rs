@@ -202,7 +202,10 @@ fn explains(widening: &Widening, request: &Request, before: &Site, after: &Site)
                     Restriction::ReadOnly => request.writes && it.entry.disk().is_some_and(is_disk),
                     Restriction::Sources(rule) => is_outside(rule),
                     Restriction::Tls | Restriction::Key => true,
-                    Restriction::HostList | Restriction::Portals(_) | Restriction::Limits(_) => false,
+                    Restriction::HostList
+                    | Restriction::Portals(_)
+                    | Restriction::Limits(_)
+                    | Restriction::RegisterByName => false,
                 }
         }
     }

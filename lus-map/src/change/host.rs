@@ -1,4 +1,4 @@
-//! Hosts, the initiators that a target allows to log in: `lus host add|limit|tls|rename|rm`.
+//! Hosts, the initiators that a target allows to log in: `lus host add|limit|tls|register-by-name|rename|rm`.
 
 use super::group::QuarantineContext;
 use super::known::replace;
@@ -45,6 +45,7 @@ pub fn add(map: &LusMap, origin: &Origin, target: &Iqn, initiator: &Iqn) -> Resu
         portals_of_group: false,
         allow: Vec::new(),
         tls: false,
+        register_by_name: false,
     });
     draft.finish(
         format!("host add {target} {initiator}"),
@@ -106,6 +107,36 @@ pub fn require_tls(
     draft.finish(
         format!("host tls {verb} {target} {initiator}"),
         format!("host '{initiator}' of target '{target}' {rule}"),
+    )
+}
+
+/// Sets whether the new SCSI registrations of `initiator` belong to its name.
+///
+/// # Errors
+/// [`Refusal::NoSuchTarget`], [`Refusal::NoSuchHost`]; [`Refusal::Invalid`] for an NVMe subsystem;
+/// [`Refusal::FeatureNeedsUpgrade`] or [`Refusal::Upgrading`] while an older daemon may read the map.
+pub fn register_by_name(
+    map: &LusMap,
+    origin: &Origin,
+    target: &Iqn,
+    initiator: &Iqn,
+    is_on: bool,
+) -> Result<Change, Refusal> {
+    map.target(target).ok_or_else(|| Refusal::NoSuchTarget(target.clone()))?;
+    if is_on && target.is_nqn() {
+        let why = format!("{target} is an NVMe subsystem, whose registrations always belong to a host");
+        return Err(Refusal::Invalid { what: "target for registration by name", why });
+    }
+    let no_such = || Refusal::NoSuchHost { target: target.clone(), initiator: initiator.clone() };
+    let mut host =
+        Host { register_by_name: is_on, ..map.host(target, initiator).ok_or_else(no_such)?.clone() };
+    host.update_min_writer();
+    let (state, owner) = if is_on { ("on", "its name") } else { ("off", "one ISID each") };
+    let mut draft = Draft::new(map, origin);
+    draft.put(&host);
+    draft.finish(
+        format!("host register-by-name {target} {initiator} {state}"),
+        format!("the registrations of host '{initiator}' in target '{target}' belong to {owner}"),
     )
 }
 

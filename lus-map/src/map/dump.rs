@@ -168,6 +168,9 @@ impl fmt::Display for Host {
         if self.tls {
             f.write_str(" tls")?;
         }
+        if self.register_by_name {
+            f.write_str(" register-by-name")?;
+        }
         write_limits(f, self.limits)
     }
 }

@@ -8,7 +8,10 @@ use crate::model::location::{LOCATION_WRITER, LOCATIONS};
 use crate::model::lun_quarantine::{REUSE_WRITER, REUSED_LUNS};
 use crate::model::nvme::{NVME, NVME_TLS, NVME_WRITER, TLS_WRITER};
 use crate::model::portal::FloatingPortal;
-use crate::model::{ADDRESS_RULES, DISK_GROUPS, Host, Lu, LunMapping, Meta, SCHEDULES, Target};
+use crate::model::{
+    ADDRESS_RULES, DISK_GROUPS, Host, Lu, LunMapping, Meta, REGISTER_BY_NAME, REGISTER_BY_NAME_WRITER,
+    SCHEDULES, Target,
+};
 
 /// A required feature that follows from the map's entries.
 pub(crate) struct Feature {
@@ -37,8 +40,19 @@ pub(crate) const LUN_REUSE: Feature = Feature {
     },
 };
 
-pub(crate) const DERIVED_FEATURES: [Feature; 8] = [
+pub(crate) const DERIVED_FEATURES: [Feature; 9] = [
     LUN_REUSE,
+    Feature {
+        name: REGISTER_BY_NAME,
+        label: "registrations by name",
+        writer: REGISTER_BY_NAME_WRITER,
+        release: "1.0",
+        is_used_by: |key, raw| match (key, raw) {
+            (_, [0x08, level, ..]) if u32::from(*level) < REGISTER_BY_NAME_WRITER => false,
+            (Key::Host(_), _) => Host::from_bytes(raw).is_ok_and(|host| host.register_by_name),
+            _ => false,
+        },
+    },
     Feature {
         name: READ_WRITE_LIMITS,
         label: "separate read and write limits",

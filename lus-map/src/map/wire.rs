@@ -311,6 +311,7 @@ impl Entity for Host {
             portals: texts(&self.portals),
             portals_of_group: self.portals_of_group,
             tls: self.tls,
+            register_by_name: self.register_by_name,
             allow: texts(&self.allow),
         }
         .encode_to_vec()
@@ -328,6 +329,7 @@ impl Entity for Host {
             portals: networks(&host.portals, NETWORKS_MAX)?,
             portals_of_group: host.portals_of_group,
             tls: host.tls,
+            register_by_name: host.register_by_name,
             allow: networks(&host.allow, ALLOWED_MAX)?,
         })
     }

@@ -62,12 +62,15 @@ impl fmt::Display for ReservationKind {
     }
 }
 
+/// The ISID of a registration that covers all sessions of its initiator's name.
+pub const ANY_ISID: [u8; 6] = [0xc2, 0, 0, 0, 0, 0];
+
 /// A persistent reservation registration, for one I_T nexus or for an initiator port on all target ports.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Registration {
     /// The initiator's iSCSI name.
     pub initiator: String,
-    /// The initiator's session ID (ISID).
+    /// The initiator's session ID (ISID), or [`ANY_ISID`].
     #[serde(serialize_with = "isid")]
     pub isid: [u8; 6],
     /// The RELATIVE TARGET PORT IDENTIFIER, which is a daemon's portal group tag. `None` means all target ports.

@@ -14,7 +14,8 @@ use std::time::{Duration, Instant};
 use lus_map::record::{BARRIERS_MAX, Barrier, Barriers, Preempted};
 use lusd_common::clock;
 use lusd_scsi::{
-    BlockOp, CheckCondition, Fault, InitiatorPort, Nexus, NexusHandle, Registration, ReservationRule,
+    ANY_ISID, BlockOp, CheckCondition, Fault, InitiatorPort, Nexus, NexusHandle, Registration,
+    ReservationRule,
 };
 use parking_lot::Mutex;
 
@@ -191,8 +192,9 @@ impl BarrierLog {
     fn search(&self, arrival: Arrival, nexus: Option<&Nexus>) -> Option<Denial> {
         let is_preempted = |Preempted { initiator, target_port }| {
             nexus.is_some_and(|nexus| {
+                let InitiatorPort { name, isid } = &nexus.initiator;
                 target_port.is_none_or(|port| port == nexus.target_port)
-                    && initiator == hash(&nexus.initiator)
+                    && [*isid, ANY_ISID].into_iter().any(|isid| initiator == hash(name, isid))
             })
         };
         // A higher number is that of a barrier that a former owner could not store. It says nothing about this log.
@@ -322,15 +324,16 @@ impl BarrierLog {
 
 fn add_preempted(state: &mut State, number: u64, time: Instant, registrations: &[Registration]) {
     for Registration { initiator, target_port, .. } in registrations {
-        let preempted = Some(Preempted { initiator: hash(initiator), target_port: *target_port });
+        let preempted =
+            Some(Preempted { initiator: hash(&initiator.name, initiator.isid), target_port: *target_port });
         state.add(Entry { barrier: Barrier { number, preempted }, time, is_own: true });
     }
 }
 
 /// Computes [`Preempted::initiator`], which is stored and must not change. A collision only aborts commands needlessly.
-fn hash(port: &InitiatorPort) -> u64 {
+fn hash(name: &str, isid: [u8; 6]) -> u64 {
     let add = |hash: u64, byte: u8| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3);
-    port.name.bytes().chain(port.isid).fold(0xcbf2_9ce4_8422_2325, add)
+    name.bytes().chain(isid).fold(0xcbf2_9ce4_8422_2325, add)
 }
 
 #[cfg(test)]

@@ -196,7 +196,8 @@ pub async fn store_reset(
 ) -> bool {
     let (answer, answered) = tokio::sync::oneshot::channel();
     let timeout = RESET_STALL_BOUNDS * service.stall_bound;
-    PrRequest { request: None, nexus, arrival: None, change: None, answer }.submit(&unit);
+    PrRequest { request: None, nexus, arrival: None, change: None, by_name: Arc::default(), answer }
+        .submit(&unit);
     service.lock_in_flight_ranges(&unit).await;
     let announced = async {
         tokio::time::sleep(service.stall_bound / ANNOUNCE_AFTER_DIVISOR).await;
@@ -230,7 +231,8 @@ pub async fn execute(
         if ask.is_aborted(unit) {
             break Reply::Aborted;
         }
-        let decision = ask.request.as_ref().map(|request| unit.scsi.decide(&ask.nexus, request));
+        let decision =
+            ask.request.as_ref().map(|request| unit.scsi.decide(&ask.nexus, request, &ask.by_name));
         if decision.as_ref().is_some_and(|decision| ask.is_stale(unit, decision)) {
             break Reply::Late;
         }

@@ -53,9 +53,9 @@ pub use crate::nexus::NexusLu;
 pub use crate::plan::{Context, NextStep, Parameters, Plan, SessionView, Step, Unit, plan};
 pub use crate::port::{TARGET_NAME_BYTES_MAX, TargetPort, TaskManagementFunctions};
 pub use crate::reservation::{
-    Access, Action, Change, Decision, HandoverState, InitiatorPort, Nexus, NexusHandle, NexusIdentity,
-    NvmeRegister, REGISTRATIONS_MAX, Refusal, Registration, Report, ReservationRule, ReservationType,
-    Reservations, ReserveRequest, TransportId,
+    ANY_ISID, Access, Action, Change, Decision, HandoverState, HostsByName, InitiatorPort, Nexus,
+    NexusHandle, NexusIdentity, NvmeRegister, REGISTRATIONS_MAX, Refusal, Registration, Report,
+    ReservationRule, ReservationType, Reservations, ReserveRequest, TransportId,
 };
 pub use crate::sbc::lba_status;
 pub use crate::sense::{

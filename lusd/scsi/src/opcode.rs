@@ -108,6 +108,11 @@ pub fn is_trim(cdb: &[u8]) -> bool {
     }
 }
 
+/// Returns true for PERSISTENT RESERVE OUT.
+pub fn is_reserve_out(cdb: &[u8]) -> bool {
+    matches!(cdb, [PERSISTENT_RESERVE_OUT, ..])
+}
+
 /// Returns true for PERSISTENT RESERVE OUT, and for RESERVE and RELEASE (6) and (10).
 pub fn changes_reservation(cdb: &[u8]) -> bool {
     matches!(cdb, [PERSISTENT_RESERVE_OUT | RESERVE_6 | RELEASE_6 | RESERVE_10 | RELEASE_10, ..])

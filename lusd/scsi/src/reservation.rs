@@ -14,7 +14,7 @@
 //!
 //! An I_T nexus consists of an initiator port (iSCSI name and ISID) and a target port (its RELATIVE TARGET PORT
 //! IDENTIFIER). The target name is not part of it: a logical unit is the same device on every target that it is mapped
-//! to.
+//! to. A registration [by name](ANY_ISID) covers the nexuses of all ISIDs.
 //!
 //! Invariants:
 //! - There is at most one persistent reservation. An All Registrants reservation has no single holder and at least one
@@ -28,6 +28,7 @@
 
 mod access;
 mod action;
+mod by_name;
 mod command;
 mod nvme;
 mod pr_state;
@@ -37,6 +38,7 @@ mod transport_id;
 
 pub use self::access::{Access, ReservationRule};
 pub use self::action::{Action, Change, Refusal, TransportId};
+pub use self::by_name::{ANY_ISID, HostsByName};
 pub(crate) use self::command::{
     PrOut, clear, preempt, preempt_and_abort, register, register_and_ignore_existing_key, register_and_move,
     release, release_6, release_10, reserve, reserve_6, reserve_10,
@@ -157,7 +159,8 @@ pub struct Registration {
 impl Registration {
     /// True if this registration covers `nexus`.
     pub fn is_of(&self, nexus: &Nexus) -> bool {
-        self.target_port.is_none_or(|port| port == nexus.target_port) && self.initiator == nexus.initiator
+        self.target_port.is_none_or(|port| port == nexus.target_port)
+            && self.initiator.covers(&nexus.initiator)
     }
 
     /// Whether both registrations have the same initiator port and target port.

@@ -7,6 +7,7 @@
 pub mod controller;
 pub mod forward;
 pub mod login_tracker;
+pub mod lost_registrations;
 mod profile;
 pub mod refusal;
 pub mod registry;

@@ -10,6 +10,7 @@ use lusd_common::backoff::Backoff;
 
 use crate::forward::{ForwardingPeer, OpenPeerSession, SharedRouter};
 use crate::login_tracker::LoginTracker;
+use crate::lost_registrations::LostRegistrations;
 use crate::refusal::Refusals;
 use crate::registry::Sessions;
 use crate::scans::PendingScans;
@@ -60,6 +61,8 @@ pub struct TaskService {
     pub writers: Writers,
     /// The commands that this daemon has refused.
     pub refusals: Refusals,
+    /// The reservation conflicts that a new ISID has caused.
+    pub lost_registrations: LostRegistrations,
     pub(crate) open_peer_session: OpenPeerSession,
     peer_router: ArcSwapOption<SharedRouter>,
     view: ArcSwap<View>,
@@ -88,6 +91,7 @@ impl TaskService {
             scans: PendingScans::default(),
             writers: Writers::default(),
             refusals: Refusals::default(),
+            lost_registrations: LostRegistrations::default(),
             open_peer_session,
             peer_router: ArcSwapOption::empty(),
             view: ArcSwap::from_pointee(View::default()),

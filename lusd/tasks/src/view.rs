@@ -9,7 +9,7 @@ use std::sync::Arc;
 use lus_map::{Epoch, Network};
 use lusd_block::lu::Unit;
 use lusd_block::qos::Throttle;
-use lusd_scsi::Lun;
+use lusd_scsi::{HostsByName, Lun};
 
 use crate::forward::ForwardingPeer;
 
@@ -43,6 +43,8 @@ pub struct TargetView {
     pub host_allow: HashMap<String, Vec<Network>>,
     /// Names of the hosts that must connect with TLS.
     pub tls_hosts: BTreeSet<String>,
+    /// Names of the hosts whose new registrations cover all their ISIDs.
+    pub register_by_name: Arc<HostsByName>,
     /// QoS throttle by host name, shared by all of the host's sessions with this daemon.
     pub throttles: HashMap<String, Arc<Throttle>>,
     /// Present if the target is an NVMe subsystem.

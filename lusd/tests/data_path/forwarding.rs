@@ -2,6 +2,7 @@
 
 mod attentions;
 mod barriers;
+mod by_name;
 mod copies;
 mod equivalence;
 mod floating;

@@ -142,6 +142,7 @@ impl Daemon {
         let (nexus, name) = (session.nexus(unit), unit.name.clone());
         let (answer, answered) = oneshot::channel();
         let request = reserve::PrRequest {
+            by_name: Default::default(),
             request: Some(request),
             nexus: nexus.handle(),
             arrival: Some(lusd_block::barrier::Arrival {

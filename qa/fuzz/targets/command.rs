@@ -124,7 +124,7 @@ impl Fixture {
     /// Executes a reservation request as the daemon does, but without persisting the result.
     fn reserve(&self, who: usize, request: &ReserveRequest) {
         let (before, handle) = (self.lu.reservations(), self.nexuses[who].handle());
-        match self.lu.decide(&handle, request) {
+        match self.lu.decide(&handle, request, &Default::default()) {
             Decision::Answer(_) | Decision::Report(_) => return,
             Decision::Persist(change) => {
                 assert!(change.next.is_valid(), "{:?} after {before:?}", change.next);

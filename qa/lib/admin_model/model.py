@@ -152,6 +152,7 @@ class Host:
     disks: dict[str, bool] = dataclasses.field(default_factory=dict)
     requires_tls: bool = False
     tls_key: str = ""
+    registers_by_name: bool = False
 
 
 @dataclasses.dataclass

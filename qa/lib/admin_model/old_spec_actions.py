@@ -120,6 +120,7 @@ def _target(world: World, entry: Spec) -> Target:
         elif host.get("listed", True):
             target.hosts[host["name"]] = Host(before.hosts.get(host["name"], Host()).secret, host.get("limits", {}), disks=luns(host))
             _adopt_tls(host, before.hosts.get(host["name"], Host()), target.hosts[host["name"]])
+            target.hosts[host["name"]].registers_by_name = host.get("register_by_name", False)
     for group in entry.get("groups", []):
         target.groups[group["name"]] = Group(luns(group))
         for name in group.get("hosts", []):

@@ -86,6 +86,10 @@ def remove_rename_and_add(world: World, choices: Choices) -> None:
         world.must("lus lun map", old, disk, "--group", "group", "--read-only", "--replace")
         world.must("lus host allow", old, HOSTS["remote"], ELSEWHERE)
         world.must("lus host auth set", old, HOSTS["keyed"])
+        # The setting locks older programs out, so it needs a cluster that the episode controls.
+        by_name = set() if world.site.daemons is None else {HOSTS["free"]}
+        for host in by_name:
+            world.must("lus host register-by-name", old, host, "on")
         _check(world, old)
         for role, host in HOSTS.items():
             if role != "member" and choices.chance(f"unmap {role}", 0.5):
@@ -101,6 +105,8 @@ def remove_rename_and_add(world: World, choices: Choices) -> None:
         _apply_is_refused(world, new, disk)
         _add(world, new, disk)
         _check(world, new)
+        found = {it["host"] for it in world.site.cluster.lus_json("host", "ls", new) if it.get("register_by_name")}
+        qa.require(found == by_name, f"the hosts {found} register by name after their return, expected {by_name}")
         _check_other_target(world, new, other, disk)
         world.site.checked["returning hosts"] += len(HOSTS)
     finally:

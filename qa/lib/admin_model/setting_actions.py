@@ -1,4 +1,4 @@
-"""QoS limits and zero detection."""
+"""QoS limits, zero detection, and registration by name."""
 
 import qa
 from admin_model.action import action
@@ -55,3 +55,15 @@ def detect_zeroes(world: World, choices: Choices) -> None:
     disk = _unit(world, choices)
     disk.detect_zeroes = not disk.detect_zeroes
     world.must("lus lu detect-zeroes", disk.name, "on" if disk.detect_zeroes else "off")
+
+
+@action("access", 1, overlaps=True)
+def register_by_name(world: World, choices: Choices) -> None:
+    """The setting locks older programs out, so it needs a cluster that the episode controls."""
+    if world.site.daemons is None:
+        raise NotApplicable
+    target = choices.one("target", world.model.iscsi_targets())
+    name = choices.one("host", target.hosts)
+    host = target.hosts[name]
+    host.registers_by_name = not host.registers_by_name
+    world.must("lus host register-by-name", target.iqn, name, "on" if host.registers_by_name else "off")

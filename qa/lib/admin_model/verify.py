@@ -34,6 +34,7 @@ def verify(world: World, everything: bool) -> None:
         for initiator in world.initiators.values():
             _check_host(world, initiator, compared)
         _check_subsystem(world)
+        _check_registration_by_name(world)
         related = {member for disk in (*world.touched, *world.recent) for member in world.model.family(disk)}
         for disk in world.model.disks.values():
             if disk.state is not State.TRASHED and (everything or disk in related):
@@ -142,6 +143,14 @@ def _check_host(world: World, initiator: Initiator, compared: set[Disk]) -> None
                 world.writer.mounted[disk] = lun
         else:
             _equal(f"sense key of a read from the released {disk.name}", _sense_key(initiator.read, lun, disk.block_size, 0, disk.block_size), NOT_READY)
+
+
+def _check_registration_by_name(world: World) -> None:
+    hosts = world.site.cluster.lus_json("dump")["hosts"]
+    found = {(it["target"], it["initiator"]) for it in hosts if it.get("register_by_name") and it["target"] in world.model.targets}
+    expected = {(iqn, name) for iqn, target in world.model.targets.items() for name, host in target.hosts.items() if host.registers_by_name}
+    _equal("hosts that register by name", found, expected)
+    world.site.checked["hosts that register by name"] += len(found)
 
 
 def _check_subsystem(world: World) -> None:

@@ -51,7 +51,8 @@ pub(super) fn bytes_of(entry: &Entry, removal: &Removal) -> usize {
 }
 
 fn encode(entry: &Entry, removal: &Removal) -> pb::Removal {
-    let Rules { host_list: _, sources, portals, tls, key, limits, read_only } = &removal.rules;
+    let Rules { host_list: _, sources, portals, tls, key, limits, read_only, register_by_name } =
+        &removal.rules;
     let text = |name: Option<&Iqn>| name.map(Iqn::to_string).unwrap_or_default();
     pb::Removal {
         target: text(entry.target()),
@@ -69,6 +70,7 @@ fn encode(entry: &Entry, removal: &Removal) -> pb::Removal {
         key: *key,
         limits: encode_limits(*limits),
         read_only: *read_only,
+        register_by_name: *register_by_name,
         superseded: removal.is_superseded,
         rename_us: removal.possible_rename.map_or(0, |when| when.0),
     }
@@ -94,6 +96,7 @@ fn decode(stored: pb::Removal) -> Result<(Entry, Removal), String> {
         key: stored.key,
         limits: limits(stored.limits),
         read_only: stored.read_only,
+        register_by_name: stored.register_by_name,
     };
     Ok((
         entry,

@@ -1,4 +1,4 @@
-//! The writer levels and features of zero detection, NVMe Copy, and limits for reads and writes.
+//! The writer levels and features of zero detection, NVMe Copy, limits for reads and writes, and registration by name.
 
 use uuid::Uuid;
 
@@ -122,4 +122,60 @@ fn settings_survive_a_backup_and_a_restore_on_any_cluster() {
             assert_eq!(restored.raw(&key), map.raw(&key), "{key}");
         }
     }
+}
+
+fn iqn(name: &str) -> Iqn {
+    format!("iqn.{name}").parse().unwrap()
+}
+
+/// [`plain`] with an iSCSI host, and with a daemon of the level `writer`.
+fn with_iscsi_host(writer: u32) -> LusMap {
+    let map = then(&plain(), 0, |map, origin| target::create(map, origin, &iqn("t"), false));
+    let map = then(&map, 0, |map, origin| host::add(map, origin, &iqn("t"), &iqn("h")));
+    with_daemon_level(&map, writer)
+}
+
+fn with_daemon_level(map: &LusMap, writer: u32) -> LusMap {
+    then(map, 0, |map, origin| {
+        let mut draft = Draft::new(map, origin);
+        draft.put(&DaemonInstance { writer, ..map.daemon(&id("a")).unwrap().clone() });
+        draft.finish(String::new(), String::new())
+    })
+}
+
+fn by_name(map: &LusMap, origin: &Origin, is_on: bool) -> Result<Change, Refusal> {
+    host::register_by_name(map, origin, &iqn("t"), &iqn("h"), is_on)
+}
+
+#[test]
+fn registration_by_name_needs_level_13_and_its_feature_only_while_it_is_on() {
+    let before = with_daemon_level(&with_iscsi_host(12), 13);
+    let key = Key::Host(before.host(&iqn("t"), &iqn("h")).unwrap().key());
+    let on = set(&before, by_name, true);
+    let limit: Intent =
+        |map, origin, is_on| host::limit(map, origin, &iqn("t"), &iqn("h"), &write_limit(is_on));
+    for map in [&on, &set(&set(&on, limit, true), limit, false)] {
+        assert_eq!(map.min_writer(&key), 13);
+        assert!(map.meta().required_features.contains("register-by-name"));
+    }
+    let off = set(&on, by_name, false);
+    assert_eq!((off.raw(&key), off.meta()), (before.raw(&key), before.meta()));
+    assert!(off.raw_entries().all(|(key, _)| off.min_writer(&key) <= 12));
+}
+
+#[test]
+fn registration_by_name_waits_for_the_end_of_an_upgrade_even_after_a_restore() {
+    let old = with_iscsi_host(12);
+    let request = |map: &LusMap| by_name(map, &origin(map.epoch().next(), START), true);
+    assert!(matches!(request(&old), Err(Refusal::FeatureNeedsUpgrade { .. })));
+    let upgrading = with_daemon_level(&then(&old, 0, upgrade::start), 13);
+    let restore = |saved: &LusMap, over: &LusMap| {
+        let destination = RestoreDestination { fsid: over.fsid(), map: Some(over), epoch: over.epoch() };
+        Backup::new(saved.clone(), 0).restored(&destination, &origin(Epoch(99), START)).map(|(map, _)| map)
+    };
+    assert_eq!(request(&upgrading), Err(Refusal::Upgrading));
+    assert_eq!(request(&restore(&old, &upgrading).unwrap()), Err(Refusal::Upgrading));
+    let on = set(&with_daemon_level(&old, 13), by_name, true);
+    assert!(restore(&on, &upgrading).is_err());
+    assert!(restore(&on, &on).unwrap().host(&iqn("t"), &iqn("h")).unwrap().register_by_name);
 }

@@ -69,5 +69,5 @@ fn log_stays_bounded_and_forgets_no_preemption() {
 
 #[test]
 fn hash_of_an_initiator_port_is_fnv_1a() {
-    assert_eq!(hash(&InitiatorPort { name: String::new(), isid: *b"foobar" }), 0x8594_4171_f739_67e8);
+    assert_eq!(hash("", *b"foobar"), 0x8594_4171_f739_67e8);
 }

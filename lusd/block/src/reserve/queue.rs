@@ -25,6 +25,8 @@ pub struct PrRequest {
     pub arrival: Option<Arrival>,
     /// The facts for the rule against stale writes, unless the request changes nothing.
     pub change: Option<Arc<QueuedChange>>,
+    /// The hosts of the sender's target that register by name.
+    pub by_name: Arc<lusd_scsi::HostsByName>,
     /// The reply channel. If it is dropped without a reply, the outcome is unknown.
     pub answer: oneshot::Sender<Reply>,
 }

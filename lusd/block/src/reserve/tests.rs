@@ -67,7 +67,7 @@ impl Fixture {
             time,
         });
         let request = request.into();
-        (PrRequest { request, nexus, arrival, change: None, answer }, answered)
+        (PrRequest { request, nexus, arrival, change: None, by_name: Arc::default(), answer }, answered)
     }
 
     fn submit(&self, request: ReserveRequest) -> oneshot::Receiver<Reply> {

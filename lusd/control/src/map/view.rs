@@ -125,6 +125,8 @@ fn target_view(map: &LusMap, iqn: &Iqn, open: bool, units: &Units) -> TargetView
     view.portals =
         bound.map(|(host, portals)| (host.initiator.as_str().to_owned(), portals.to_vec())).collect();
     view.tls_hosts = map.hosts(iqn).filter(|host| host.tls).map(|host| host.initiator.to_string()).collect();
+    let by_name = map.hosts(iqn).filter(|host| host.register_by_name);
+    view.register_by_name = Arc::new(by_name.map(|host| host.initiator.to_string()).collect());
     view.allow = map.target(iqn).map(|target| target.allow.clone()).unwrap_or_default();
     let restricted = map.hosts(iqn).filter(|host| !host.allow.is_empty());
     view.host_allow =

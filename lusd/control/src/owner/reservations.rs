@@ -16,6 +16,8 @@ use tracing::{error, warn};
 /// Delay before retrying a write of the LU record whose outcome is unknown.
 const UNKNOWN_PAUSE: Duration = Duration::from_millis(500);
 
+const _: () = assert!(matches!(kept::ANY_ISID, lusd_scsi::ANY_ISID));
+
 /// Converts stored reservations to their in-memory form.
 pub fn from_stored(kept: &kept::Reservations) -> Reservations {
     let registration = |kept: &kept::Registration| Registration {

@@ -4,7 +4,10 @@ use std::sync::Arc;
 
 use super::LogicalUnit;
 use crate::AccessState;
-use crate::reservation::{Change, Decision, HandoverState, Nexus, NexusHandle, Reservations, ReserveRequest};
+use crate::reservation::{
+    Change, Decision, HandoverState, HostsByName, Nexus, NexusHandle, Registration, Reservations,
+    ReserveRequest,
+};
 use crate::spc::ModeParameters;
 
 impl LogicalUnit {
@@ -13,12 +16,17 @@ impl LogicalUnit {
         self.pr_state.reservations()
     }
 
+    /// Whether `registration` still exists, although no session that it covers is connected.
+    pub fn is_abandoned(&self, registration: &Registration) -> bool {
+        self.pr_state.is_abandoned(registration)
+    }
+
     /// Computes the outcome of a reservation request from `nexus`, without changing the reservation state. The caller
     /// must serialize requests: apply one decision before asking for the next.
-    pub fn decide(&self, nexus: &NexusHandle, request: &ReserveRequest) -> Decision {
+    pub fn decide(&self, nexus: &NexusHandle, request: &ReserveRequest, by_name: &HostsByName) -> Decision {
         let mut target_ports = vec![nexus.0.identity.nexus.target_port];
         self.each_port_group(|tag, _| target_ports.push(tag));
-        self.pr_state.decide(&nexus.0, request, &target_ports)
+        self.pr_state.decide(&nexus.0, request, &target_ports, by_name)
     }
 
     /// Applies a reservation change in memory. The change must already be stored durably. If the change restricts the

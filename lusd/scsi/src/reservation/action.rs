@@ -1,6 +1,8 @@
 //! The service actions of PERSISTENT RESERVE OUT as functions from one state to the next (SPC-4 5.13.7 to 5.13.11).
 
-use super::{InitiatorPort, Nexus, REGISTRATIONS_MAX, Registration, ReservationType, Reservations};
+use super::{
+    HostsByName, InitiatorPort, Nexus, REGISTRATIONS_MAX, Registration, ReservationType, Reservations,
+};
 use crate::attention::UnitAttention;
 use crate::sense::{CheckCondition, Fault};
 
@@ -91,6 +93,8 @@ pub(crate) struct KnownPorts<'a> {
     pub(crate) initiators: &'a [InitiatorPort],
     /// Target ports of the logical unit.
     pub(crate) target_ports: &'a [u16],
+    /// The hosts that register by name.
+    pub(crate) by_name: &'a HostsByName,
 }
 
 impl Reservations {
@@ -101,6 +105,8 @@ impl Reservations {
         action: &Action,
         known: KnownPorts<'_>,
     ) -> Result<Option<Change>, Refusal> {
+        let initiator = self.registrant(&from.initiator, known.by_name).ok_or(Refusal::Conflict)?;
+        let from = &Nexus { initiator, target_port: from.target_port };
         match action {
             Action::Register { key, new_key, also, all_target_ports, aptpl } => {
                 let target_port = if *all_target_ports { None } else { Some(from.target_port) };
@@ -201,11 +207,15 @@ impl Reservations {
         if !known.target_ports.contains(&target_port) {
             return Err(MOVE_TARGET_PORT.into());
         }
-        let TransportId::Port(to) = to else { return Err(MOVE_TRANSPORT_ID.into()) };
-        if *to == from.initiator {
-            return Err(MOVE_TRANSPORT_ID.into());
+        Ok(self.single_port(to, known).filter(|to| *to != from.initiator).ok_or(MOVE_TRANSPORT_ID)?)
+    }
+
+    /// Returns the port to register for `id`. A name without an ISID identifies one only if that host registers by name.
+    fn single_port(&self, id: &TransportId, known: KnownPorts<'_>) -> Option<InitiatorPort> {
+        match id {
+            TransportId::Port(port) => self.registrant(port, known.by_name),
+            TransportId::Device(name) => self.registrant(&InitiatorPort::any_of(name), known.by_name),
         }
-        Ok(to.clone())
     }
 
     /// Performs a validated REGISTER AND MOVE (SPC-4 5.13.8).
@@ -332,13 +342,18 @@ impl ChangeBuilder<'_> {
         specified: &TransportId,
         known: KnownPorts<'_>,
     ) -> Result<Vec<InitiatorPort>, Refusal> {
-        let name = match specified {
-            TransportId::Port(port) => return Ok(vec![port.clone()]),
-            TransportId::Device(name) => name,
-        };
+        if let Some(port) = self.state.single_port(specified, known) {
+            return Ok(vec![port]);
+        }
+        let TransportId::Device(name) = specified else { return Err(TRANSPORT_IDS.into()) };
         let registered = self.state.registrations.iter().map(|registration| &registration.initiator);
-        let mut ports: Vec<_> =
-            known.initiators.iter().chain(registered).filter(|port| port.name == *name).cloned().collect();
+        let mut ports: Vec<_> = known
+            .initiators
+            .iter()
+            .chain(registered)
+            .filter(|port| port.name == *name)
+            .filter_map(|port| self.state.registrant(port, known.by_name))
+            .collect();
         ports.sort();
         ports.dedup();
         if ports.is_empty() { Err(TRANSPORT_IDS.into()) } else { Ok(ports) }

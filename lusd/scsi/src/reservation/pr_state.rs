@@ -8,7 +8,8 @@ use parking_lot::{Mutex, MutexGuard};
 
 use super::action::{Action, Change, KnownPorts, Refusal};
 use super::{
-    Access, InitiatorPort, Nexus, NvmeRegister, Registration, Report, ReservationRule, Reservations,
+    Access, HostsByName, InitiatorPort, Nexus, NvmeRegister, Registration, Report, ReservationRule,
+    Reservations,
 };
 use crate::attention::{AttentionLog, NexusAttentions, UnitAttention};
 use crate::sense::{CheckCondition, Fault};
@@ -278,25 +279,22 @@ impl State {
     ///
     /// Registering is not allowed, because even a registration without a reservation affects other hosts: it makes
     /// their RESERVE (6) conflict, keeps an All Registrants reservation alive, and sets APTPL.
-    fn decide_read_only(&self, member: &Member, action: &Action, target_ports: &[u16]) -> Decision {
+    fn decide_read_only(&self, member: &Member, action: &Action, known: KnownPorts<'_>) -> Decision {
         match *action {
-            Action::Release { .. } => self.decide_persistent(member, action, target_ports),
+            Action::Release { .. } => self.decide_persistent(member, action, known),
             Action::Register { key, new_key: 0, also: None, all_target_ports, .. } => {
                 let aptpl = self.persistent.aptpl;
                 let unregister = Action::Register { key, new_key: 0, also: None, all_target_ports, aptpl };
-                self.decide_persistent(member, &unregister, target_ports)
+                self.decide_persistent(member, &unregister, known)
             }
             _ => write_protected(),
         }
     }
 
-    fn decide_persistent(&self, member: &Member, action: &Action, target_ports: &[u16]) -> Decision {
+    fn decide_persistent(&self, member: &Member, action: &Action, known: KnownPorts<'_>) -> Decision {
         if self.spc2.is_some() {
             return Decision::Answer(Err(Refusal::Conflict));
         }
-        let initiators: Vec<InitiatorPort> =
-            self.members().map(|member| member.identity.nexus.initiator.clone()).collect();
-        let known = KnownPorts { initiators: &initiators, target_ports };
         match self.persistent.apply(&member.identity.nexus, action, known) {
             Ok(Some(change)) => Decision::Persist(change),
             Ok(None) => Decision::Answer(Ok(())),
@@ -369,13 +367,31 @@ impl PrState {
         self.state().persistent.clone()
     }
 
-    pub(crate) fn decide(&self, member: &Member, request: &ReserveRequest, target_ports: &[u16]) -> Decision {
+    pub(crate) fn is_abandoned(&self, registration: &Registration) -> bool {
+        let state = self.state();
+        let uses = |member: Arc<Member>| {
+            !member.left.load(Ordering::Acquire) && registration.is_of(&member.identity.nexus)
+        };
+        state.persistent.registrations.iter().any(|own| own.is_same_as(registration))
+            && !state.members().any(uses)
+    }
+
+    pub(crate) fn decide(
+        &self,
+        member: &Member,
+        request: &ReserveRequest,
+        target_ports: &[u16],
+        by_name: &HostsByName,
+    ) -> Decision {
         let state = self.state();
         let persistent = |action: &Action| {
+            let initiators: Vec<InitiatorPort> =
+                state.members().map(|member| member.identity.nexus.initiator.clone()).collect();
+            let known = KnownPorts { initiators: &initiators, target_ports, by_name };
             if member.is_read_only() {
-                state.decide_read_only(member, action, target_ports)
+                state.decide_read_only(member, action, known)
             } else {
-                state.decide_persistent(member, action, target_ports)
+                state.decide_persistent(member, action, known)
             }
         };
         match request {

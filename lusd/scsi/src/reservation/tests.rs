@@ -134,7 +134,7 @@ proptest! {
     #[test]
     fn random_actions_preserve_the_reservation_invariants(steps in proptest::collection::vec((nexus(), action()), 1..40)) {
         let initiators: Vec<_> = (0..4).map(port).collect();
-        let known = KnownPorts { initiators: &initiators, target_ports: &PORTS };
+        let known = KnownPorts { initiators: &initiators, target_ports: &PORTS, by_name: &Default::default() };
         let mut state = Reservations::default();
         for (from, action) in steps {
             if let Ok(Some(change)) = state.apply(&from, &action, known) {
@@ -149,7 +149,7 @@ proptest! {
         from in nexus(), action in action(), kind in kind(), key in 1u64..4,
     ) {
         let other = Nexus { initiator: port(9), target_port: 1 };
-        let known = KnownPorts { initiators: &[], target_ports: &PORTS };
+        let known = KnownPorts { initiators: &[], target_ports: &PORTS, by_name: &Default::default() };
         let register =
             Action::Register { key: None, new_key: key, also: None, all_target_ports: false, aptpl: false };
         let mut state = Reservations::default().apply(&other, &register, known).unwrap().unwrap().next;

@@ -15,7 +15,7 @@ fn read_only_fixture() -> Fixture {
 }
 
 fn decide(fixture: &Fixture, action: Action) -> Decision {
-    fixture.lu.decide(&fixture.nexus.handle(), &ReserveRequest::Persistent(action))
+    fixture.lu.decide(&fixture.nexus.handle(), &ReserveRequest::Persistent(action), &Default::default())
 }
 
 fn register(key: u64, new_key: u64, aptpl: bool) -> Action {
@@ -38,7 +38,7 @@ fn no_command_from_a_read_only_nexus_changes_shared_state() {
             Step::Block(op) => !op.modifies(),
             Step::Reserve(request) => {
                 matches!(
-                    fixture.lu.decide(&fixture.nexus.handle(), request),
+                    fixture.lu.decide(&fixture.nexus.handle(), request, &Default::default()),
                     Decision::Answer(_) | Decision::Report(_)
                 )
             }

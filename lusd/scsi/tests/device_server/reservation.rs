@@ -78,7 +78,7 @@ impl SharedLu {
     /// Executes a reservation request as the daemon does.
     fn request(&self, sender: usize, request: &ReserveRequest) -> Result<(), Refusal> {
         let (lu, nexus) = (&self.fixture.lu, self.nexuses[sender].handle());
-        match lu.decide(&nexus, request) {
+        match lu.decide(&nexus, request, &Default::default()) {
             Decision::Answer(answer) => return answer,
             Decision::Report(_) => {}
             Decision::Persist(change) => {
@@ -124,7 +124,7 @@ impl SharedLu {
     fn report(&self, unit: Unit<'_>, cdb: &[u8]) -> Vec<u8> {
         let step = plan(cdb, &self.fixture.context(Some(Lun::ZERO)), Some(unit)).unwrap().step;
         let Step::Reserve(request) = step else { panic!("{step:?}") };
-        match self.fixture.lu.decide(&unit.nexus.handle(), &request) {
+        match self.fixture.lu.decide(&unit.nexus.handle(), &request, &Default::default()) {
             Decision::Report(data) => data.into(),
             other => panic!("{other:?}"),
         }

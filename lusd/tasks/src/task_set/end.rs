@@ -79,6 +79,12 @@ impl Tasks {
         if let Some(reason) = reason {
             debug!(lu = unit.map(|unit| unit.name.as_str()), ?reason, "command refused");
             cx.service.refusals.record(reason);
+            if let Some(task) = task.filter(|_| reason == Refusal::Conflict)
+                && let Ok(slot) = self.slot(task)
+            {
+                let (nexus, target) = (slot.nexus.as_handle().registrant(), &self.nexus.port().target_name);
+                cx.service.lost_registrations.note_conflict(&task.unit, nexus, target, &task.cdb, cx.now);
+            }
             if matches!(reason, Refusal::Memory | Refusal::MemoryBacklog) {
                 self.window.reduce(cx.now, cx.proto);
             }

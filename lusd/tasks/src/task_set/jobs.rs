@@ -86,7 +86,7 @@ impl Jobs {
     pub(super) fn start_reservation(
         &mut self,
         task: &Task,
-        slot: &Slot,
+        (slot, target): (&Slot, &str),
         request: Option<ReserveRequest>,
         change: Option<Arc<QueuedChange>>,
         candidate: Option<Candidate>,
@@ -98,7 +98,9 @@ impl Jobs {
         let (nexus, arrival) = (slot.nexus.handle(), Some(task.stamp.arrival));
         let (is_barrier, unit) =
             (request.as_ref().is_some_and(ReserveRequest::aborts_tasks), task.unit.clone());
-        let request = PrRequest { request, nexus, arrival, change, answer };
+        let view = cx.service.view();
+        let by_name = view.targets.get(target).map(|it| it.register_by_name.clone()).unwrap_or_default();
+        let request = PrRequest { request, nexus, arrival, change, by_name, answer };
         let outcome = async move {
             // If the reply channel is dropped, the result is unknown and the session must be reset.
             let Ok(reply) = answered.await else { return Outcome::Revoked };

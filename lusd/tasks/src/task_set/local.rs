@@ -132,7 +132,14 @@ impl Tasks {
                 cx.stall_bound(),
             )
         });
-        self.jobs.start_reservation(task, slot, request, change, candidate, cx);
+        self.jobs.start_reservation(
+            task,
+            (slot, &self.nexus.port().target_name),
+            request,
+            change,
+            candidate,
+            cx,
+        );
         Ok(running_job(true, cx))
     }
 

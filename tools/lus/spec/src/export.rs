@@ -187,6 +187,7 @@ fn target(map: &LusMap, target: &Target, secrets: Option<&Secrets>, with_secret:
             "name": host.initiator,
             "allow": host.allow,
             "tls": host.tls.then_some(true),
+            "register_by_name": host.register_by_name.then_some(true),
             "portals": host.portals,
             "limits": limits(host.limits),
             "chap": chap_of(&host.initiator),

@@ -211,6 +211,11 @@ pub(crate) const HOST: Object = Object {
         AUTH,
         LUNS,
         ("listed", one(Boolean), "false: the entry only holds chap, for an initiator of an open target"),
+        (
+            "register_by_name",
+            one(Boolean),
+            "Whether the iSCSI host's registrations belong to its name, whatever the ISID",
+        ),
         ("tls", one(Boolean), "Whether the NVMe host must use TLS"),
         ("tls_key_file", one(Text), "A file with the host's newest TLS key, relative to the spec"),
     ],

@@ -154,6 +154,7 @@ pub struct Host {
     pub portals: Option<Vec<Network>>,
     pub tls: Option<bool>,
     pub tls_key_file: Option<String>,
+    pub register_by_name: Option<bool>,
     pub limits: Option<Limits>,
     pub luns: Vec<Mapping>,
 }

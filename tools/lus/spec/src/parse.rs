@@ -304,6 +304,7 @@ fn host(node: &Node, target: &Iqn, auth: &RefCell<Vec<Auth>>) -> Result<Option<H
     Ok(Some(Host {
         tls: tls.or(tls_key_file.is_some().then_some(true)),
         tls_key_file,
+        register_by_name: fields.optional("register_by_name", boolean)?,
         line: node.line,
         name: iqn,
         allow: networks(&fields, "allow")?,

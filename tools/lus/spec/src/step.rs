@@ -126,6 +126,7 @@ pub enum Op {
     AddHost(Iqn, Iqn),
     AllowHost(Iqn, Iqn, Vec<Network>),
     HostTls(Iqn, Iqn, bool),
+    RegisterByName(Iqn, Iqn, bool),
     HostLimits(Iqn, Iqn, Limits),
     RemoveHost(Iqn, Iqn),
     Bind(Iqn, RestrictionScope, Vec<Network>),
@@ -174,6 +175,7 @@ impl Op {
             }
             Self::AllowHost(target, host, _)
             | Self::HostTls(target, host, _)
+            | Self::RegisterByName(target, host, _)
             | Self::RemoveHost(target, host) => Scope::Host(target, host),
             Self::Map { target, to, lu, lun, .. } | Self::Unmap { target, to, lu, lun } => match to {
                 Audience::Group(group) => Scope::GroupLun(target, group, lu, *lun),
@@ -226,6 +228,9 @@ impl Op {
             Self::AddHost(target, name) => host::add(map, origin, target, name),
             Self::AllowHost(target, name, networks) => allow::host(map, origin, target, name, networks),
             Self::HostTls(target, name, tls) => host::require_tls(map, origin, target, name, *tls),
+            Self::RegisterByName(target, name, is_on) => {
+                host::register_by_name(map, origin, target, name, *is_on)
+            }
             Self::HostLimits(target, name, limits) => {
                 host::limit(map, origin, target, name, &replace(limits))
             }

@@ -6,6 +6,7 @@ pub(crate) mod group;
 mod list;
 mod paths;
 mod portals;
+pub(crate) mod registrations;
 mod rename;
 mod test;
 
@@ -25,7 +26,7 @@ pub(crate) use crate::access::host::portals::format_networks;
 use crate::access::tls::HostTls;
 use crate::cli::error::{Failure, Result};
 use crate::cli::limits::LimitArgs;
-use crate::cli::options::Really;
+use crate::cli::options::{Really, Switch};
 use crate::cli::output::{Reply, first_few};
 use crate::cli::several::pairs;
 use crate::cluster::session::Session;
@@ -137,6 +138,19 @@ pub(crate) enum HostCommand {
         initiator: Iqn,
         #[command(flatten)]
         limits: LimitArgs,
+    },
+    /// Set whether a host's SCSI registrations belong to its name, whatever the ISID
+    #[command(after_long_help = registrations::EXAMPLES)]
+    RegisterByName {
+        /// Target IQN
+        #[arg(value_name = "IQN")]
+        target: Iqn,
+        /// IQN of the host
+        #[arg(value_name = "INITIATOR_IQN")]
+        initiator: Iqn,
+        /// New setting
+        #[arg(value_name = "STATE")]
+        state: Switch,
     },
     /// Treat a host that is permanently gone as logged out, so that the LUNs unmapped from it can be reused
     #[command(after_long_help = FORGET_EXAMPLES)]
@@ -250,6 +264,9 @@ impl HostCommand {
                 let limit =
                     |map: &_, origin: &_| change::host::limit(map, origin, target, initiator, &wanted);
                 Ok(session.change(limit).await?.into_reply())
+            }
+            Self::RegisterByName { target, initiator, state } => {
+                registrations::set(session, target, initiator, *state == Switch::On).await
             }
             Self::Forget { target, initiator, really } => {
                 forget(session, target, initiator, really.yes).await

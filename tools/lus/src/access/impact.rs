@@ -110,6 +110,7 @@ impl<'a> Scope<'a> {
             | Command::Host(
                 HostCommand::Add { .. }
                 | HostCommand::Limit { .. }
+                | HostCommand::RegisterByName { .. }
                 | HostCommand::Forget { .. }
                 | HostCommand::Ls { .. }
                 | HostCommand::Info { .. }

@@ -182,9 +182,11 @@ fn list(map: Option<&LusMap>, mut entries: Vec<(&Entry, &Removal)>) -> Reply {
 }
 
 fn to_json(entry: &Entry, removal: &Removal) -> Value {
-    let Rules { host_list: _, sources, portals, tls, key, limits, read_only } = &removal.rules;
+    let Rules { host_list: _, sources, portals, tls, key, limits, read_only, register_by_name } =
+        &removal.rules;
     json!({
         "target": entry.target(), "host": entry.host(), "lu": entry.disk().map(|it| &it.name), "removed": removal.when,
         "allow": sources, "portals": portals, "tls": tls, "auth": key, "limits": limits, "read_only": read_only,
+        "register_by_name": register_by_name,
     })
 }

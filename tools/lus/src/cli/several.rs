@@ -29,6 +29,7 @@ use crate::cli::usage::{UsageOutput, render_error};
 const OF_HOSTS: &[&str] = &[
     "host rm",
     "host limit",
+    "host register-by-name",
     "host forget",
     "host allow",
     "host portals",

@@ -253,6 +253,7 @@ impl RestoreArgs {
             None => (map, Vec::new()),
         };
         let (epoch, said) = (map.epoch(), summary(&map));
+        warnings.extend(crate::access::host::registrations::changed_by_restore(there.map, &map));
         warnings.extend(access::remember(session, there.map, &backup, &map).await);
         // A restore restarts the daemons. One that answers now is waited for, also while it has no watch.
         let alive: BTreeSet<_> =

@@ -1,6 +1,6 @@
 //! `lus lu unreserve`, and the reservation lines of `lus lu info`.
 
-use lus_map::record::{Registration, Reservations};
+use lus_map::record::{ANY_ISID, Registration, Reservations};
 use lus_map::{Backend, Lu, LuName, LuRecord};
 use lus_map_store::TransitionError;
 use lusd_ceph::{Errno, Image};
@@ -77,8 +77,12 @@ fn line(registration: &Registration, holds: bool) -> String {
     let isid: String = registration.isid.iter().map(|byte| format!("{byte:02x}")).collect();
     let port = registration.target_port.map_or_else(|| "all ports".to_owned(), |port| format!("port {port}"));
     let holds = if holds { ", holds it" } else { "" };
-    // An NVMe host has no ISID. Its name ends in its host identifier.
-    let isid = if registration.initiator.contains(",h,0x") { String::new() } else { format!(",i,0x{isid}") };
+    let isid = match registration.isid {
+        ANY_ISID => " with any ISID".to_owned(),
+        // An NVMe host has no ISID. Its name ends in its host identifier.
+        _ if registration.initiator.contains(",h,0x") => String::new(),
+        _ => format!(",i,0x{isid}"),
+    };
     format!("{}{isid} by {port}, key 0x{:x}{holds}", registration.initiator, registration.key)
 }
 

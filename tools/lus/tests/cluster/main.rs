@@ -16,6 +16,7 @@ mod names;
 mod nvme;
 mod object_size;
 mod protections;
+mod register_by_name;
 mod remembered;
 mod scripts;
 mod settings;

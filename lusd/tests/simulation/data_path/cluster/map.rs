@@ -50,6 +50,8 @@ pub(crate) struct Map {
     pub(crate) revoked: Vec<(usize, Revocation)>,
     /// The host that has QoS limits.
     pub(crate) limited: Option<(usize, Limits)>,
+    /// The host that registers by name.
+    pub(crate) by_name: Option<usize>,
     /// The holder of the floating portal, and the epoch of that placement.
     pub(crate) floating: Option<(usize, Epoch)>,
 }
@@ -189,6 +191,7 @@ impl Cluster {
             }
             target.hosts.insert(name);
         }
+        target.register_by_name = Arc::new(map.by_name.map(host_name).into_iter().collect());
         target
     }
 

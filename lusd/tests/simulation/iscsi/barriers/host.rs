@@ -85,7 +85,12 @@ pub(super) struct Host {
 }
 
 impl Host {
+    pub(super) fn registers_by_name(&self) -> bool {
+        self.cluster.map.borrow().by_name == Some(self.index)
+    }
+
     /// Returns the session of a path, after a login if necessary. At the floating portal, the ISID may be new.
+    /// It always is for a host that registers by name.
     pub(super) async fn nexus(&self, index: usize) -> Option<Rc<Nexus>> {
         let (path, cluster, sim) = (&self.paths[index], &self.cluster, &self.cluster.sim);
         let _login = path.login.lock().await;
@@ -94,7 +99,8 @@ impl Host {
         }
         let portal = path.daemon.map_or_else(|| cluster.floating_portal(), |daemon| cluster.portal(daemon));
         let (id, connect) = (self.log.next_number(), || cluster.connect(portal, path.links.clone(), None));
-        let isid = index as u32 + if path.daemon.is_none() && sim.chance(500) { (id as u32) << 8 } else { 0 };
+        let is_new = self.registers_by_name() || path.daemon.is_none() && sim.chance(500);
+        let isid = index as u32 + if is_new { (id as u32) << 8 } else { 0 };
         sim.note(|| format!("host {} opens session {id} at {portal:?}, ISID {isid:x}", self.index));
         let mut nexus = Nexus { id, connections: Vec::new() };
         while nexus.connections.len() < path.connections {

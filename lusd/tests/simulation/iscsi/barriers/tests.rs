@@ -26,7 +26,7 @@ async fn judge(cluster: &Cluster, log: &Log) -> Vec<Violation> {
 fn run(seed: u64, traced: bool) -> (Option<Violation>, Vec<String>) {
     let (violations, trace) = simulate(seed, traced, async |sim: Arc<Sim>| {
         let log = Rc::<Log>::default();
-        let cluster = workload::run(sim, log.clone()).await;
+        let cluster = workload::run(sim, log.clone(), seed % 4 == 2).await;
         judge(&cluster, &log).await
     });
     (violations.into_iter().next(), trace)

@@ -23,7 +23,7 @@ use crate::data_path::{Protocol, TIMEOUT_MIN};
 use crate::iscsi::host::Op;
 use crate::iscsi::session::Initiator;
 use crate::iscsi::workload::pick;
-use crate::sim::{Sim, lock};
+use crate::sim::{Sim, lock, report};
 
 pub(super) const VICTIM: usize = 0;
 pub(super) const SURVIVOR: usize = 1;
@@ -49,14 +49,18 @@ pub(super) struct Workload {
     commands: RefCell<Vec<JoinHandle<()>>>,
 }
 
-/// Runs a cluster, and returns it when no host has a command any more.
-pub(super) async fn run(sim: Arc<Sim>, log: Rc<Log>) -> Rc<Cluster> {
+/// Runs a cluster, and returns it when no host has a command any more. With `by_name`, the victim registers by name, and has
+/// two sessions at one portal, like a virtual machine during a migration.
+pub(super) async fn run(sim: Arc<Sim>, log: Rc<Log>, by_name: bool) -> Rc<Cluster> {
     let owners = [0, sim.index(2), sim.index(DAEMONS)];
     let cluster = Cluster::start(sim.clone(), Protocol::Iscsi, &owners, LUNS).await;
     cluster.records.latency.set(sim.ms(1..=pick(&sim, &[5, 5, 300])));
     let has_floating_portal = sim.chance(250);
     if has_floating_portal {
         cluster.change_map(0, |map| map.place_portal(sim.index(DAEMONS))).await;
+    }
+    if by_name {
+        cluster.change_map(0, |map| map.by_name = Some(VICTIM)).await;
     }
     let hosts = [VICTIM, SURVIVOR].map(|index| {
         let initiator = Initiator {
@@ -75,7 +79,12 @@ pub(super) async fn run(sim: Arc<Sim>, log: Rc<Log>) -> Rc<Cluster> {
             });
             Path::new(daemon, connections)
         };
-        let paths = (0..if index == VICTIM { pick(&sim, &[1, 1, 2]) } else { 1 }).map(path).collect();
+        let mut paths =
+            Vec::from_iter((0..if index == VICTIM { pick(&sim, &[1, 1, 2]) } else { 1 }).map(path));
+        if by_name && index == VICTIM {
+            paths.truncate(1);
+            paths.push(Path::new(paths[0].daemon, 1));
+        }
         Host { index, cluster: cluster.clone(), log: log.clone(), initiator, paths }
     });
     let (activities, commands) = Default::default();
@@ -124,6 +133,7 @@ impl Workload {
         survivor.insist(0, aim.lun, Request::TestUnitReady).await;
         sim.note(|| format!("episode at {aim:?}"));
         match sim.index(if has_floating_portal { 16 } else { 12 }) {
+            0..=1 | 8 if victim.registers_by_name() => self.preempt(aim).await,
             0..=3 => self.reset(aim).await,
             4..=6 => self.preempt(aim).await,
             7 => self.reserve(aim).await,
@@ -272,12 +282,15 @@ impl Workload {
         self.perhaps_clear_tas(aim).await;
         survivor.insist(0, aim.lun, request(Action::Register)).await;
         let mut sessions = Vec::new();
-        for path in 0..victim.paths.len() {
+        for path in 0..if victim.registers_by_name() { 1 } else { victim.paths.len() } {
             sessions
                 .extend(victim.insist(path, aim.lun, request(Action::Register)).await.map(|nexus| nexus.id));
         }
         let (holder, path) = pick(sim, &[(victim, aim.path), (survivor, 0)]);
         let is_reserved = holder.insist(path, aim.lun, request(Action::Reserve)).await.is_some();
+        if victim.registers_by_name() && !sessions.is_empty() {
+            sessions.extend(self.use_name(aim).await);
+        }
         self.make_commands_wait(aim).await;
         self.cross_barrier(aim);
         let aborts = sim.chance(800);
@@ -297,6 +310,25 @@ impl Workload {
             victim.insist(aim.path, aim.lun, request(Action::Register)).await;
         }
         survivor.insist(0, aim.lun, request(Action::Clear)).await;
+    }
+
+    /// Lets each path of the registered victim write, often after a new login. Returns those sessions.
+    async fn use_name(&self, aim: Aim) -> Vec<u64> {
+        let (victim, mut sessions) = (&self.hosts[VICTIM], Vec::new());
+        for (index, path) in victim.paths.iter().enumerate() {
+            if self.sim.chance(500) {
+                path.current().iter().for_each(|nexus| nexus.close());
+            }
+            match victim.insist(index, aim.lun, Request::Io(Op::Write, 0..1)).await {
+                Some(nexus) => sessions.push(nexus.id),
+                None => report!(
+                    self.sim,
+                    Liveness,
+                    "path {index} of a host that has registered by name may not write"
+                ),
+            }
+        }
+        sessions
     }
 
     /// The survivor holds a RESERVE (6) for a while.

@@ -293,6 +293,11 @@ impl Planner<'_> {
         if let Some(tls) = host.tls.filter(|tls| *tls != current.is_some_and(|it| it.tls)) {
             unit.push(Op::HostTls(iqn.clone(), name(), tls).at(host.line, change(changed("tls", !tls, tls))));
         }
+        let was_on = current.is_some_and(|it| it.register_by_name);
+        if self.wanted(&host.register_by_name, &was_on) != was_on {
+            let details = changed("register_by_name", was_on, !was_on);
+            unit.push(Op::RegisterByName(iqn.clone(), name(), !was_on).at(host.line, change(details)));
+        }
         // A host that leaves a group inherits the group's portals, and loses those when it joins another.
         let portals = self.wanted(&host.portals, &old_portals);
         let inherited =

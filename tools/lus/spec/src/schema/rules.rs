@@ -64,7 +64,10 @@ fn target() -> Vec<Value> {
     let named = |name: &Value| any([name.clone(), has_value("name", name)]);
     let lun_zero = has_item("luns", &has_value("lun", &number(0, Some(0), "")));
     let not_for_nvme = [
-        has_item("hosts", &named(&text(r"(?!nqn\.).*"))),
+        has_item(
+            "hosts",
+            &any([named(&text(r"(?!nqn\.).*")), has_value("register_by_name", &boolean(true))]),
+        ),
         has_item("hosts", &lun_zero),
         has_item("groups", &lun_zero),
         lun_zero,

@@ -24,7 +24,7 @@ const COLUMNS: [Column; 6] = [
 ];
 
 /// The columns that appear only if a row has a value for them.
-const OPTIONAL_COLUMNS: [&str; 5] = ["GROUP", "PORTALS", "ALLOW", "LIMITS", "TARGET"];
+const OPTIONAL_COLUMNS: [&str; 6] = ["GROUP", "PORTALS", "ALLOW", "LIMITS", "REGISTERS", "TARGET"];
 
 /// Lists the hosts of `target`, or of all targets. With `all`, or without a target, the list includes the initiators that
 /// have logged in or were refused without having been added.
@@ -104,6 +104,7 @@ impl<'a> Row<'a> {
             self.added.and_then(|host| networks(map.portals_of(host))),
             self.added.and_then(|host| networks(&host.allow)),
             self.added.filter(|host| !host.limits.is_none()).map(|host| host.limits.to_string()),
+            self.added.filter(|host| host.register_by_name).map(|_| "by-name".to_owned()),
             shows_target.then(|| self.paths.target.to_string()),
         ]
     }
@@ -127,6 +128,9 @@ impl<'a> Row<'a> {
         }
         if host.tls {
             json["tls"] = json!(true);
+        }
+        if host.register_by_name {
+            json["register_by_name"] = json!(true);
         }
         json
     }

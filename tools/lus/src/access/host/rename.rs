@@ -28,7 +28,7 @@ pub(super) const EXAMPLES: &str = "\
 Examples:
     lus host rename iqn.2026-11.com.example:store iqn.1994-05.com.redhat:web1 iqn.1994-05.com.redhat:4f2a9c1e
 
-The new name gets the host's CHAP secret or NVMe keys, its address and portal rules, its limits, its group and its LUNs. The old \
+The new name gets the host's CHAP secret or NVMe keys, its address and portal rules, its settings, its group and its LUNs. The old \
 name loses its access as with lus host rm, so unmount the host's disks first. Rename the host in each target that has it.";
 
 /// The arguments of `lus host rename` that follow the old name.

@@ -17,6 +17,7 @@ use super::secrets::{SecretChanges, missing_secrets};
 use super::tls_keys::KeyChanges;
 use super::{ApplyArgs, map_or_empty};
 use crate::access::host::authentication::KnownSecrets;
+use crate::access::host::registrations;
 use crate::access::{impact, lun};
 use crate::cli::confirm::{Findings, Risk};
 use crate::cli::error::{Failure, Result};
@@ -78,6 +79,12 @@ impl ApplyArgs {
             renames.check(session, &map, name, Intent::Change).await?;
         }
         self.check_steps(session, &map, &disks, &plan, &renames).await?;
+        for step in plan.steps() {
+            if let Op::RegisterByName(target, host, is_on) = &step.op {
+                let checked = registrations::check(session, &after, target, host, *is_on).await;
+                checked.map_err(|failure| self.at(step.line, failure))?;
+            }
+        }
         // The check has assumed that every daemon reports its logins. One that does not would stop the real run halfway.
         let needs_reports = !self.dry_run
             && (plan.reuses_luns || map.all_quarantined_luns().next().is_some())

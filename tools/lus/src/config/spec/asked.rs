@@ -59,6 +59,7 @@ impl<'a> Asked<'a> {
                 entry.is_some_and(|it| it.allow.is_some()) || (was_targets && target.allow.is_some())
             }
             Restriction::Tls => entry.is_some_and(|it| it.tls == Some(false)),
+            Restriction::RegisterByName => entry.is_some_and(|it| it.register_by_name.is_some()),
             Restriction::Limits(_) => entry.is_some_and(|it| it.limits.is_some()),
             Restriction::Key => {
                 host.is_some_and(|host| self.without_key.contains(&Subject::Host(iqn.clone(), host.clone())))
