@@ -44,9 +44,13 @@ class FenceAgents:
         for path in paths:
             (self.folder / "block" / device / "slaves" / path).mkdir(parents=True)
 
+    def know_disk(self, path: str) -> None:
+        """A disk without multipath that the host has, such as /dev/sda."""
+        os.mknod(self.folder / path.lstrip("/"), 0o600 | stat.S_IFBLK, DISK)
+
     def run(self, agent: str, action: str, key: str, name: str) -> int:
-        """Has `fence_scsi` or `fence_mpath` carry an action out on a map, for the host with this key; the exit status, 0 or `OFF`."""
-        words = [agent, "--action", action, "--key", key, "--devices", f"/dev/mapper/{name}", "--power-timeout", str(TOOL_SECONDS)]
+        """Has `fence_scsi` or `fence_mpath` carry an action out on a map or on the path of a disk, for the host with this key; the exit status, 0 or `OFF`."""
+        words = [agent, "--action", action, "--key", key, "--devices", str(pathlib.Path("/dev/mapper", name)), "--power-timeout", str(TOOL_SECONDS)]
         for tool in TOOLS[2:] if agent == "fence_mpath" else TOOLS[:2]:
             words += [f"--{tool}-path", str(self.folder / "bin" / tool)]
         binds = " && ".join(f'mount --bind "$0/{own}" {at}' for own, at in SEEN.items())

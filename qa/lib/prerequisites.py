@@ -37,6 +37,7 @@ EXTRA: dict[str, tuple[Group, ...]] = {
     "daemon": (_named("prometheus"),),
     "differential": (packages.MIRROR,),
     "from-source": (packages.BUILD,),
+    "guest-cluster": (packages.VM, packages.FENCING),
     "host-settings": (packages.VM,),
     "health-diagnoses": (_REST_API,),
     "host-test-linux": (packages.VM,),

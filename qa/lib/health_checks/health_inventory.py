@@ -146,6 +146,7 @@ CAUSES = (
         "silent_connection_delays_its_session_briefly_and_is_reported",
     ),
     Cause("LUS_HOST_DETOUR", "I/O on all paths (QA_FULL=1)", "qa/checks/two-daemons", "check_detour"),
+    Cause("LUS_HOST_REGISTRATION", "QEMU logs in with a new ISID", "qa/checks/guest-cluster", "control"),
     Cause("LUS_HOST_PORTALS", "the host's only daemon is down", DAEMONS, "portal_address_missing"),
     Cause("LUS_PORTAL_NO_HOLDER", "no daemon is in the portal's subnet", PORTALS, "unusable_addresses"),
     Cause("LUS_PORTAL_NO_HOLDER", "no daemon can activate the portal", PORTALS, "daemon_cannot_hold"),

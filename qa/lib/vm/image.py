@@ -37,7 +37,7 @@ NOT_UNPACKED = ("./usr/share/*", "./boot/System.map*", "*/gconv/*", "*/udev/hwdb
 # What the root disk needs, and then what an initiator needs; modprobe tells what these depend on.
 FIRST_MODULES = "virtio_pci virtio_blk ext4 crc32c_generic".split()
 MODULES = (
-    "virtio_net virtio_console virtio_rng iscsi_tcp sd_mod sg scsi_dh_alua dm_mod dm_multipath dm_service_time dm_round_robin dm_queue_length "
+    "virtio_net virtio_console virtio_rng virtio_scsi iscsi_tcp sd_mod sg scsi_dh_alua dm_mod dm_multipath dm_service_time dm_round_robin dm_queue_length "
     "sch_ingress cls_u32 act_mirred crc32c_intel crc32_pclmul crct10dif_pclmul nvme_tcp nvmet_tcp loop drbg sha512_generic"
 ).split()
 # What must run in the guest: it is seen at once whether a library is missing.
