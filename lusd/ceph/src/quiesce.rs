@@ -36,6 +36,8 @@ const UNQUIESCE_TIMEOUT: Duration = Duration::from_secs(30);
 const ANNOUNCEMENT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a snapshot waits for the receiver of its [`SnapshotNotice`].
 const NOTICE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a snapshot waits for the header's snapshot sequence. Without it, an announcement holds writes until the end.
+const SEQUENCE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Announces a snapshot that is about to be taken. The snapshot waits briefly until this value is dropped.
 pub struct SnapshotNotice {
@@ -157,9 +159,10 @@ impl HeaderWatch {
         let quiesces = &self.quiesces;
         let _turn = quiesces.turn.lock();
         let (begun, notice) = (Instant::now(), quiesces.announce());
+        let sequence = self.read_sequence();
         let is_prepared = image.unsubmitted.wait(SNAPSHOT_FLUSH_TIMEOUT);
         let held = Instant::now();
-        let result = if is_prepared { self.hold_and_flush(&image, begun) } else { refuse(&image) };
+        let result = if is_prepared { self.hold_and_flush(&image, begun, sequence) } else { refuse(&image) };
         drop(image);
         let _ = notice.recv_timeout(NOTICE_TIMEOUT.saturating_sub(begun.elapsed()));
         quiesces.answer(id, result);
@@ -176,10 +179,27 @@ impl HeaderWatch {
         self.hold.end(announce, ANNOUNCEMENT_TIMEOUT);
     }
 
+    /// Reads the header's snapshot sequence. Blocks for up to [`SEQUENCE_TIMEOUT`].
+    fn read_sequence(&self) -> Option<u64> {
+        let (pool, id, (sender, read)) = (self.pool.clone(), self.image_id.clone(), mpsc::sync_channel(1));
+        self.runtime.spawn(async move { sender.try_send(pool.snapshot_sequence(&id).await).is_ok() });
+        read.recv_timeout(SEQUENCE_TIMEOUT).ok()?.ok().filter(|sequence| *sequence != u64::MAX)
+    }
+
+    /// Tells the write hold that librbd has ended its refreshes for the first `announcements`.
+    pub(crate) fn note_refresh(self: Arc<Self>, announcements: u64) {
+        self.runtime.clone().spawn(async move {
+            if let Ok(sequence) = self.pool.snapshot_sequence(&self.image_id).await {
+                // The release submits the held writes, which may block.
+                reaper::run(move || self.hold.note_refresh(announcements, sequence));
+            }
+        });
+    }
+
     /// Waits for the writes that have been submitted, and returns the result of the quiesce.
-    fn hold_and_flush(&self, image: &Arc<Inner>, begun: Instant) -> c_int {
+    fn hold_and_flush(&self, image: &Arc<Inner>, begun: Instant, sequence: Option<u64>) -> c_int {
         let remaining = || SNAPSHOT_FLUSH_TIMEOUT.saturating_sub(begun.elapsed());
-        self.hold.begin();
+        self.hold.begin(sequence);
         let flushed = match start_flush(image) {
             Ok(flushed) => flushed,
             Err(rc) => return rc,

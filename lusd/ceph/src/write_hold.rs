@@ -3,6 +3,9 @@
 //! Each announcement of a changed header makes librbd read the header again. If that refresh reads before a snapshot's
 //! entry and ends after the snapshot, it restores the old context (`RefreshRequest::apply`), and a write that has waited
 //! for the refresh changes the snapshot. A write that is submitted after a later announcement waits for a new refresh.
+//!
+//! A refresh that has ended before the snapshot's entry is harmless. The header's snapshot sequence shows that, because
+//! the entry raises it.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -18,13 +21,22 @@ struct State {
     held: Vec<Submission>,
     /// The number of announcements that librbd has reported.
     announcements: u64,
-    /// While a snapshot is being taken, the value of `announcements` at its start.
-    at_start: Option<u64>,
+    snapshot: Option<Snapshot>,
+}
+
+/// The snapshot that is being taken.
+struct Snapshot {
+    /// The number of announcements whose refreshes cannot overlap the snapshot's entry.
+    harmless: u64,
+    /// The header's snapshot sequence before the entry, if it is known.
+    sequence: Option<u64>,
+    /// True once writes are held only for a refresh.
+    is_relaxed: bool,
 }
 
 impl State {
     fn may_be_refreshing(&self) -> bool {
-        self.at_start.is_some_and(|count| count != self.announcements)
+        self.snapshot.as_ref().is_some_and(|snapshot| snapshot.harmless != self.announcements)
     }
 }
 
@@ -54,15 +66,17 @@ impl WriteHold {
     }
 
     /// Holds new writes for a snapshot. A flush must follow, which waits for a refresh that has begun earlier.
-    pub(crate) fn begin(&self) {
+    /// `sequence` is the header's snapshot sequence.
+    pub(crate) fn begin(&self, sequence: Option<u64>) {
         let mut state = self.state.lock();
-        state.at_start = Some(state.announcements);
+        state.snapshot = Some(Snapshot { harmless: state.announcements, sequence, is_relaxed: false });
         self.is_active.store(true, Ordering::Release);
     }
 
-    /// Lets writes pass during a slow snapshot, unless or until a change of the header is announced.
+    /// Lets writes pass during a slow snapshot, except while a refresh may overlap its entry.
     pub(crate) fn relax(&self) {
-        let state = self.state.lock();
+        let mut state = self.state.lock();
+        state.snapshot.iter_mut().for_each(|snapshot| snapshot.is_relaxed = true);
         if !state.may_be_refreshing() {
             self.release(state);
         }
@@ -71,8 +85,26 @@ impl WriteHold {
     pub(crate) fn note_announcement(&self) {
         let mut state = self.state.lock();
         state.announcements += 1;
-        self.is_active.store(state.at_start.is_some(), Ordering::Release);
+        self.is_active.store(state.snapshot.is_some(), Ordering::Release);
         self.announced.notify_all();
+    }
+
+    /// Returns the number of announcements so far, if their refresh may overlap a snapshot.
+    pub(crate) fn endangering_announcements(&self) -> Option<u64> {
+        let state = self.state.lock();
+        state.may_be_refreshing().then_some(state.announcements)
+    }
+
+    /// Records that the header had the snapshot sequence `sequence` after the refreshes for the first `announcements`.
+    pub(crate) fn note_refresh(&self, announcements: u64, sequence: u64) {
+        let mut state = self.state.lock();
+        let Some(snapshot) = state.snapshot.as_mut().filter(|it| it.sequence == Some(sequence)) else {
+            return;
+        };
+        snapshot.harmless = snapshot.harmless.max(announcements);
+        if snapshot.is_relaxed && !state.may_be_refreshing() {
+            self.release(state);
+        }
     }
 
     /// Ends the hold after the snapshot. If a refresh may have overlapped it, calls `announce` first, and blocks for up to
@@ -84,7 +116,7 @@ impl WriteHold {
             MutexGuard::unlocked(&mut state, announce);
             self.announced.wait_while_for(&mut state, |state| state.announcements == seen, timeout);
         }
-        state.at_start = None;
+        state.snapshot = None;
         self.release(state);
     }
 
@@ -115,7 +147,7 @@ mod tests {
         let hold = WriteHold::default();
         hold.note_announcement();
         assert!(write(&hold).try_recv().is_ok());
-        hold.begin();
+        hold.begin(None);
         let held = write(&hold);
         assert!(held.try_recv().is_err());
         hold.end(|| panic!("no refresh has overlapped the snapshot"), LONG);
@@ -123,9 +155,29 @@ mod tests {
     }
 
     #[test]
+    fn slow_snapshot_releases_writes_once_every_refresh_has_ended_before_its_entry() {
+        let hold = WriteHold::default();
+        hold.begin(Some(7));
+        hold.note_announcement();
+        hold.note_refresh(1, 7);
+        assert!(hold.is_active(), "the snapshot is not slow yet");
+        hold.relax();
+        assert!(!hold.is_active());
+        (0..2).for_each(|_| hold.note_announcement());
+        let held = write(&hold);
+        hold.note_refresh(2, 7);
+        assert!(held.try_recv().is_err(), "the refresh for the third announcement may be running");
+        hold.note_refresh(3, 7);
+        assert!(held.try_recv().is_ok());
+        hold.note_announcement();
+        hold.note_refresh(4, 8);
+        assert!(hold.is_active(), "the refresh may have overlapped the entry");
+    }
+
+    #[test]
     fn slow_snapshot_holds_writes_only_from_an_announcement_until_the_first_one_after_its_end() {
         let hold = WriteHold::default();
-        hold.begin();
+        hold.begin(None);
         let early = write(&hold);
         hold.relax();
         assert!(early.try_recv().is_ok() && write(&hold).try_recv().is_ok());
