@@ -227,6 +227,7 @@ impl IoQueue {
         let mut tasks: Vec<TaskInfo> = proto.tasks().collect();
         let mut kept = tasks.len();
         if self.starves_a_namespace(proto, now) {
+            proto.release_refused();
             // The commands that the host would not repeat are the last to go.
             tasks.sort_unstable_by_key(|task| (proto.is_repeated_by_host(task.tag), task.command_sn.0));
             kept = kept.min(proto.command_window() as usize / 2);

@@ -30,7 +30,7 @@ pub struct Config {
     pub in_capsule_bytes: u32,
     /// Minimum time from the arrival of a command to a path error. Linux repeats such a command without a pause.
     pub path_error_delay: Duration,
-    /// Replaces `path_error_delay` for TASK SET FULL, since a queue cannot shrink to slow the host down.
+    /// Replaces `path_error_delay` for TASK SET FULL. The delay grows while the refusals last.
     pub queue_full_delay: Duration,
 }
 

@@ -1,5 +1,6 @@
 //! The [`Queue`] state machine: its state, the receive loop, and the methods that move bytes.
 
+mod backoff;
 mod completion;
 mod copy;
 mod data_out;
@@ -93,6 +94,8 @@ pub struct Queue {
     fused: fused::Expected,
     /// When the next delayed completion is due.
     next_timeout: Option<Instant>,
+    /// At most one for each namespace.
+    backoffs: Vec<backoff::Backoff>,
     /// Commands that the task layer has abandoned, until it answers the request to abort them.
     aborted: Vec<u16>,
     /// False if no Deallocate, Write Zeroes or Copy can take its next step.
@@ -127,6 +130,7 @@ impl Queue {
             head: Some(0),
             fused: fused::Expected::Nothing,
             next_timeout: None,
+            backoffs: Vec::new(),
             aborted: Vec::new(),
             may_have_step: false,
             allows_copy: false,

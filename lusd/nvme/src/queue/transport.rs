@@ -27,7 +27,8 @@ impl Queue {
         }
         self.report(self.commands[slot].info(slot).lun, response.sense);
         if response.status == translate::TASK_SET_FULL {
-            self.end_at(slot, status, self.commands[slot].arrived + self.config.queue_full_delay);
+            let due = self.back_off(slot);
+            self.end_at(slot, status, due);
         } else {
             self.end(slot, status);
         }
@@ -84,6 +85,12 @@ impl Transport for Queue {
     fn respond(&mut self, tag: TaskTag, response: Response<'_>) {
         let slot = self.answer(tag);
         self.tasks_len -= 1;
+        if !self.backoffs.is_empty()
+            && response.status == translate::GOOD
+            && self.commands[slot].sqe.opcode() == io::WRITE
+        {
+            self.end_backoff(self.commands[slot].nsid());
+        }
         let sqe = &self.commands[slot].sqe;
         if response.status != translate::GOOD {
             self.fail_task(slot, &response);

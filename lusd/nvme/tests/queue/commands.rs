@@ -167,6 +167,36 @@ fn failures_are_translated_and_only_path_errors_are_delayed() {
 }
 
 #[test]
+fn refusals_of_a_namespace_are_delayed_ever_longer_until_one_of_its_writes_succeeds() {
+    let mut host = io_queue(0);
+    let refuse = |host: &mut Host, command: Command| {
+        let refused = task(host, command, &[]);
+        respond(host, &refused, 0x28, &[]);
+    };
+    let seconds_until_reply = |host: &mut Host| {
+        (1..30).find(|_| {
+            host.advance_ms(1000);
+            host.replies() == [Completed(1, Status::PATH_ERROR)]
+        })
+    };
+    let write = Command::io(WRITE, 1, 1);
+    for seconds in [1, 1, 2, 4, 8, 8] {
+        refuse(&mut host, write);
+        assert_eq!(seconds_until_reply(&mut host), Some(seconds));
+    }
+    refuse(&mut host, write.dword(1, 2));
+    assert_eq!(seconds_until_reply(&mut host), Some(1), "another namespace");
+    refuse(&mut host, write);
+    let accepted = task(&mut host, Command::io(WRITE, 2, 1), &[1; 512]);
+    receive(&mut host, &accepted);
+    respond(&mut host, &accepted, 0, &[]);
+    assert_eq!(host.replies(), [Completed(2, Status::SUCCESS)]);
+    assert_eq!(seconds_until_reply(&mut host), Some(1), "the delayed refusal");
+    refuse(&mut host, write);
+    assert_eq!(seconds_until_reply(&mut host), Some(1));
+}
+
+#[test]
 fn aborted_write_completes_only_after_its_requested_data() {
     let mut host = io_queue(0);
     let write = task(&mut host, Command::io(WRITE, 1, 1), &[]);
