@@ -5,7 +5,7 @@
 //! counted.
 //!
 //! Lines are rate-limited per call site, so that remote clients cannot flood the log. Only the number of suppressed
-//! lines is logged.
+//! lines is logged. Events that one host keeps repeating are logged once a minute, with a count.
 
 use std::collections::HashMap;
 use std::fmt::{self, Write as _};
@@ -34,10 +34,12 @@ use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
 use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::util::SubscriberInitExt;
 
+use self::repeats::Repeats;
 use self::writer::LogWriter;
 use crate::config::Run;
 
 mod aliases;
+mod repeats;
 mod writer;
 
 /// How long to wait for the log to be flushed before the process exits.
@@ -53,6 +55,7 @@ pub struct Log {
     writer: LogWriter,
     /// Line counts per call site for the current rate limit interval.
     callsites: Arc<Mutex<HashMap<Identifier, CallsiteCounts>>>,
+    repeats: Repeats,
     filter: Filter,
 }
 
@@ -121,6 +124,7 @@ impl Log {
         Ok(Self {
             writer: LogWriter::start(path, allow_missing)?,
             callsites: Arc::default(),
+            repeats: Repeats::default(),
             filter: Filter::default(),
         })
     }
@@ -159,6 +163,7 @@ impl Log {
     /// Logs how many lines each call site had suppressed since the last call, and resets the rate limits. Call this
     /// once a second.
     pub fn report_suppressed(&self) {
+        self.repeats.report(Instant::now());
         let kinds = std::mem::take(&mut *self.callsites());
         for CallsiteCounts { left_out, place, .. } in kinds.into_values().filter(|kind| kind.left_out > 0) {
             tracing::warn!(left_out, %place, "log messages suppressed by the rate limit");
@@ -310,11 +315,19 @@ pub fn start(run: &Run, allow_missing: bool) -> anyhow::Result<Log> {
     let lines = tracing_subscriber::fmt::layer().with_writer(log.clone()).with_ansi(false);
     let started = if run.log_ceph {
         let lines = lines.event_format(CephFormat);
-        tracing_subscriber::registry().with(lines).with(log.filter.clone()).try_init()
+        tracing_subscriber::registry()
+            .with(lines)
+            .with(log.repeats.clone())
+            .with(log.filter.clone())
+            .try_init()
     } else {
         let terminal = (!to_file || trouble.is_some()) && io::IsTerminal::is_terminal(&io::stderr());
         let lines = lines.with_timer(Clock).with_ansi(terminal);
-        tracing_subscriber::registry().with(lines).with(log.filter.clone()).try_init()
+        tracing_subscriber::registry()
+            .with(lines)
+            .with(log.repeats.clone())
+            .with(log.filter.clone())
+            .try_init()
     };
     started.map_err(|error| anyhow::anyhow!("cannot start logging: {error}"))?;
     if let Some(trouble) = trouble {

@@ -6,4 +6,5 @@ pub mod blocking;
 pub mod clock;
 pub mod crash_context;
 pub mod health;
+pub mod log;
 pub mod observed;

@@ -26,6 +26,7 @@ use lusd_block::memory::ConnectionMemory;
 use lusd_block::shard::inbox::Inbox;
 use lusd_block::shard::{Incoming, Shard};
 use lusd_common::clock;
+use lusd_common::log::REPEATING;
 use lusd_iscsi::{AsyncEvent, CloseReason, Event as ProtocolEvent, LoginStatus, LogoutReason, SessionType};
 use lusd_scsi::InitiatorPort;
 use lusd_tasks::forward::ForwardingPeer;
@@ -142,6 +143,7 @@ pub async fn serve_stream(
             // have a rate-limited warning.
             End::Evicted | End::MoveToShard(_) => debug!(reason = %end, "connection ended"),
             End::Protocol(CloseReason::Logout) => info!(reason = %end, "connection ended"),
+            End::Protocol(CloseReason::Login(_)) => warn!(name: REPEATING, reason = %end, "connection ended"),
             _ => warn!(reason = %end, "connection ended"),
         }
         connection.end(&end).await;
@@ -425,6 +427,7 @@ impl Connection {
                     }
                     self.replay_log = None;
                 }
+                ProtocolEvent::Authenticated => self.offer_credit(),
                 ProtocolEvent::LoggedIn(info) => {
                     if info.request.session_type == SessionType::Normal {
                         self.service.tasks.sessions.end_login(&self.handle);

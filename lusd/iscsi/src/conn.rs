@@ -138,6 +138,8 @@ pub struct Connection {
     whole_bytes_max: u32,
     /// The argument of [`Connection::limit_first_burst`].
     first_burst_limit: Option<u32>,
+    /// See [`Connection::report_authentication`].
+    reports_authentication: bool,
     cid: u16,
     session: Session,
     tsih: u16,
@@ -188,6 +190,7 @@ impl Connection {
             params: Params::default(),
             whole_bytes_max: 0,
             first_burst_limit: None,
+            reports_authentication: false,
             cid: 0,
             session: Session::new(&config),
             tsih: 0,

@@ -14,6 +14,9 @@ pub enum Event {
     /// An initiator requests a login. Processing pauses until the daemon calls `login_grant`, `login_refuse` or
     /// `login_redirect`.
     Login(LoginRequest),
+    /// A login has passed from the security stage to the operational one. Reported only after
+    /// `report_authentication`. The daemon may still call `limit_first_burst`.
+    Authenticated,
     /// Login has completed. The final response is held back until this event is polled, so the daemon can perform
     /// session reinstatement before writing it.
     LoggedIn(SessionInfo),

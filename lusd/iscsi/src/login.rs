@@ -108,12 +108,15 @@ impl Login {
         self.joined = Some(params.clone());
     }
 
-    /// Lowers the FirstBurstLength of a login that awaits its grant.
+    /// Lowers the FirstBurstLength of a login that awaits its grant, or has just entered the operational stage.
     pub(crate) fn limit_first_burst(&mut self, bytes: u32) {
-        if let State::AwaitingGrant(state) = &mut self.state
-            && bytes < state.config.first_burst_length
-        {
-            Arc::make_mut(&mut state.config).first_burst_length = bytes;
+        let config = match &mut self.state {
+            State::AwaitingGrant(state) => &mut state.config,
+            State::Operational(state) => &mut state.granted.negotiation.config,
+            _ => return,
+        };
+        if bytes < config.first_burst_length {
+            Arc::make_mut(config).first_burst_length = bytes;
         }
     }
 

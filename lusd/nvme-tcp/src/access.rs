@@ -6,6 +6,7 @@ use std::hash::{Hash, Hasher};
 use std::net::{IpAddr, SocketAddr};
 
 use lusd_common::clock;
+use lusd_common::log::REPEATING;
 use lusd_nvme::{ConnectError, DISCOVERY_NQN};
 use lusd_tasks::view::{AddressRefused, SubsystemView, TargetView, View};
 use lusd_tcp::login_failures::LoginAttempt;
@@ -147,7 +148,7 @@ impl Path {
 
     /// Logs a refusal, and passes it to the health checks if an administrator can remove the cause.
     pub(crate) fn report(&self, refusal: &Refusal, service: &NvmeService) {
-        warn!(host = self.host, subsystem = self.subsystem, portal = %self.portal, "NVMe connection refused: {refusal}");
+        warn!(name: REPEATING, host = self.host, subsystem = self.subsystem, portal = %self.portal, "NVMe connection refused: {refusal}");
         service.controllers.record_refusal(self, refusal);
         match refusal {
             Refusal::KeyChanged | Refusal::Unavailable | Refusal::NoController | Refusal::QueueId => {}

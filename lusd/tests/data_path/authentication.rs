@@ -18,6 +18,8 @@ const SERVICE_UNAVAILABLE: (u8, u8) = (3, 1);
 /// Values of a login request's flags byte, which holds the Transit bit and the stages (RFC 7143 11.12).
 const STAY_IN_SECURITY: u8 = 0;
 const SECURITY_TO_FULL: u8 = 0x80 | 3;
+const SECURITY_TO_OPERATIONAL: u8 = 0x80 | 1;
+const OPERATIONAL_TO_FULL: u8 = 0x80 | 1 << 2 | 3;
 
 fn iqn(name: &str) -> Iqn {
     name.parse().unwrap()
@@ -230,4 +232,22 @@ fn chap_name_is_case_insensitive_only_if_it_is_an_iscsi_name() {
         logs_in(HOST, "web1", SHARED_SECRET) && !logs_in(HOST, "Web1", SHARED_SECRET),
         "other names match exactly"
     );
+}
+
+#[test]
+fn login_gets_its_credit_only_after_authentication() {
+    let gateway = gateway();
+    let challenged = |host: &str| {
+        let mut initiator = gateway.connect();
+        let (identifier, challenge) = request_challenge(&mut initiator, host, TARGET);
+        (initiator, response(identifier, SHARED_SECRET, &challenge))
+    };
+    let mut logins = Vec::from_iter((0..7).map(|number| challenged(&format!("{OTHER_HOST}{number}"))));
+    let bursts = Vec::from_iter(logins[2..].iter_mut().map(|(initiator, response)| {
+        let proof = format!("CHAP_N=web1\0CHAP_R={response}\0");
+        initiator.login_step(SECURITY_TO_OPERATIONAL, &proof).unwrap();
+        let answer = initiator.login_step(OPERATIONAL_TO_FULL, "FirstBurstLength=262144\0").unwrap();
+        value(&answer, "FirstBurstLength").parse::<u32>().unwrap() >> 10
+    }));
+    assert_eq!(bursts, [256, 256, 256, 256, 64]);
 }

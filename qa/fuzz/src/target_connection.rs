@@ -118,6 +118,7 @@ impl TargetConnection {
                     _ => conn.login_grant(grant(choice)),
                 }
             }
+            Event::Authenticated => {}
             Event::LoggedIn(info) => {
                 self.digests = (info.params.header_digest, info.params.data_digest);
                 return Some(SessionAction::Reinstate);

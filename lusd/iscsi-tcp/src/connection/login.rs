@@ -8,6 +8,7 @@ use std::time::Instant;
 use lusd_block::admission::credit::Credit;
 use lusd_block::shard::Shard;
 use lusd_common::clock;
+use lusd_common::log::REPEATING;
 use lusd_iscsi::{
     Authentication, LoginGrant, LoginRequest, LoginStatus, SendTargetsRequest, SessionHandle, SessionInfo,
     SessionType, TargetRecord,
@@ -108,16 +109,16 @@ impl Connection {
         let (wanted, portal) = (target.as_deref(), self.portal());
         let target = wanted.unwrap_or("-");
         if !self.authenticates {
-            warn!(%initiator, target, portal, "login refused: the initiator requires CHAP, but no secret is set for it");
+            warn!(name: REPEATING, %initiator, target, portal, "login refused: the initiator requires CHAP, but no secret is set for it");
             let why =
                 format!("the initiator requires CHAP, but no secret is set for it: {}", chap_remedy(wanted));
             return self.record_rejection(initiator, wanted, why);
         }
-        warn!(%initiator, target, portal, "authentication failed");
+        warn!(name: REPEATING, %initiator, target, portal, "authentication failed");
         let why = format!("missing or wrong CHAP name or secret: {}", chap_remedy(wanted));
         self.record_rejection(initiator, wanted, why);
         if self.service.failure_limiter.record_failure(self.address, initiator, now) {
-            warn!(%initiator, target, portal, "too many authentication failures; logins are temporarily refused");
+            warn!(name: REPEATING, %initiator, target, portal, "too many authentication failures; logins are temporarily refused");
         }
     }
 
@@ -180,7 +181,7 @@ impl Connection {
                 let authentication = match self.authentication(&request) {
                     Ok(authentication) => authentication,
                     Err(status) => {
-                        warn!(initiator = %request.initiator_name, ?status, "login refused before authentication");
+                        warn!(name: REPEATING, initiator = %request.initiator_name, ?status, "login refused before authentication");
                         return self.proto.login_refuse(status);
                     }
                 };
@@ -195,9 +196,11 @@ impl Connection {
                     }
                     LoginRoute::New | LoginRoute::OtherShard(_) => {
                         grant.tsih = self.service.tasks.sessions.next_session_id();
-                        if request.session_type == SessionType::Normal {
-                            let wanted = self.credit_with(self.service.limits.protocol.first_burst_length);
-                            self.proto.limit_first_burst(self.memory.offer_credit(wanted).first_burst);
+                        match request.session_type {
+                            // Logins without a secret must not use up the credit of later sessions.
+                            SessionType::Normal if self.authenticates => self.proto.report_authentication(),
+                            SessionType::Normal => self.offer_credit(),
+                            SessionType::Discovery => {}
                         }
                         self.proto.login_grant(grant);
                     }
@@ -205,6 +208,7 @@ impl Connection {
             }
             Err(status) => {
                 warn!(
+                    name: REPEATING,
                     initiator = %request.initiator_name, target = request.target_name.as_deref().unwrap_or("-"),
                     ?status, "login refused"
                 );
@@ -212,6 +216,12 @@ impl Connection {
                 self.proto.login_refuse(status);
             }
         }
+    }
+
+    /// Reserves credit for a new session, and limits its first burst accordingly.
+    pub(super) fn offer_credit(&mut self) {
+        let wanted = self.credit_with(self.service.limits.protocol.first_burst_length);
+        self.proto.limit_first_burst(self.memory.offer_credit(wanted).first_burst);
     }
 
     fn credit_with(&self, first_burst: u32) -> Credit {
@@ -249,7 +259,7 @@ impl Connection {
 
     /// Logs that an address rule has refused the host, and raises a health check.
     fn report_address(&self, initiator: &str, target: &str, refused: AddressRefused) {
-        warn!(%initiator, target, address = %self.address.to_canonical(), "access refused: {refused}");
+        warn!(name: REPEATING, %initiator, target, address = %self.address.to_canonical(), "access refused: {refused}");
         let attempt = self.login_attempt(initiator, Some(target));
         self.history.note_refusal(&refused.to_string());
         self.service.login_failures.record_address(attempt, refused, clock::now());
@@ -265,7 +275,7 @@ impl Connection {
         if may_use(view, target, initiator, self.via.as_ref(), self.local_ip()) {
             return Ok(());
         }
-        warn!(%initiator, target = name, portal = self.portal(), "the host is not allowed to use this portal: lus host portals");
+        warn!(name: REPEATING, %initiator, target = name, portal = self.portal(), "the host is not allowed to use this portal: lus host portals");
         Err(LoginStatus::AuthorizationFailure)
     }
 

@@ -16,7 +16,12 @@ use crate::text;
 const ADDRESS_LEN_MAX: usize = 255;
 
 impl Connection {
-    /// Lowers the FirstBurstLength for the login reported by the last [`Event::Login`]. `bytes` must be at least 512.
+    /// Asks for [`Event::Authenticated`].
+    pub fn report_authentication(&mut self) {
+        self.reports_authentication = true;
+    }
+
+    /// Lowers the FirstBurstLength after [`Event::Login`] or [`Event::Authenticated`]. `bytes` must be at least 512.
     pub fn limit_first_burst(&mut self, bytes: u32) {
         if let Some(login) = &mut self.login {
             login.limit_first_burst(bytes);
@@ -132,7 +137,12 @@ impl Connection {
 
     fn apply_login_step(&mut self, step: Result<Step, LoginStatus>) -> Result<(), CloseReason> {
         match step {
-            Ok(Step::Reply(reply)) => self.reply(&reply),
+            Ok(Step::Reply(reply)) => {
+                self.reply(&reply);
+                if self.reports_authentication && reply.nsg == Some(Stage::LoginOperationalNegotiation) {
+                    self.events.push_back(Event::Authenticated);
+                }
+            }
             Ok(Step::Authorize(request)) => {
                 self.wait = Wait::Login;
                 self.events.push_back(Event::Login(request));

@@ -25,7 +25,7 @@ pub(crate) enum DelegatedKey<'a> {
 
 #[derive(Clone, Debug)]
 pub(crate) struct Negotiation {
-    config: Arc<Config>,
+    pub config: Arc<Config>,
     pub params: Params,
     pub session_type: SessionType,
     pub initiator_alias: Option<String>,

@@ -8,7 +8,7 @@ use crate::text;
 
 #[derive(Debug)]
 pub(super) struct Operational {
-    granted: Granted,
+    pub(super) granted: Granted,
 }
 
 impl Operational {

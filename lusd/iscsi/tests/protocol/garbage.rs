@@ -66,6 +66,7 @@ impl MockDaemon {
                     });
                 }
             }
+            Event::Authenticated => {}
             Event::LoggedIn(info) => self.peer.digests = (info.params.header_digest, info.params.data_digest),
             Event::Command(command) => {
                 self.offered += 1;

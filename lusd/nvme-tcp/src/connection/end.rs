@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use lusd_block::shard::balance::ShardClaim;
 use lusd_common::clock;
+use lusd_common::log::REPEATING;
 use lusd_nvme::{CloseReason, Connect};
 use lusd_tasks::registry::Stop;
 use lusd_tasks::task_set::{Disconnect, Event};
@@ -85,7 +86,9 @@ impl Connection {
                 Role::Io(io) if matches!(end, End::Eof) && io.is_idle(&self.proto) => io.leave().await,
                 _ => self.end_controller(controller, &end).await,
             },
-            (None, End::Protocol(_) | End::Reset(_)) => warn!(reason = %end, "connection ended"),
+            (None, End::Protocol(_) | End::Reset(_)) => {
+                warn!(name: REPEATING, reason = %end, "connection ended")
+            }
             (None, _) => debug!(reason = %end, "connection ended"),
         }
         if end.stop() == Stop::Reset {

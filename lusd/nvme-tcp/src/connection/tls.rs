@@ -7,6 +7,7 @@ use std::sync::Arc;
 use lus_map::command;
 use lus_map::tls::Identity;
 use lusd_common::clock;
+use lusd_common::log::REPEATING;
 use lusd_tasks::registry::Stop;
 use lusd_tcp::tls::{self, Failure, Lookup, Session};
 use tracing::warn;
@@ -65,6 +66,7 @@ impl Connection {
     fn report_handshake(&self, Failure { identity, has_tried_keys, error }: &Failure) {
         let Some(identity) = identity.as_deref().and_then(Identity::parse) else {
             return warn!(
+                name: REPEATING,
                 %error,
                 "TLS handshake failed: the host must offer TLS 1.3, TLS_AES_128_GCM_SHA256, a key exchange, and the key \
                  from lus host tls set"
@@ -73,7 +75,7 @@ impl Connection {
         let (authenticator, Identity { host, subsystem, .. }) = (&self.service.authenticator, identity);
         // An abandoned handshake is not counted: after a stall, the listen queue holds many with the right key.
         if error.kind() != ErrorKind::InvalidData {
-            return warn!(host, subsystem, %error, "the host did not finish its TLS handshake: see the log of its tlshd");
+            return warn!(name: REPEATING, host, subsystem, %error, "the host did not finish its TLS handshake: see the log of its tlshd");
         }
         if *has_tried_keys {
             authenticator.limiter.record_failure(self.address, &limiter_name(&identity), clock::now());

@@ -4,6 +4,7 @@ use bytes::Bytes;
 use lusd_block::backend::BackendError;
 use lusd_block::reserve::Reply;
 use lusd_block::shard::inbox::{Completion, Outcome};
+use lusd_common::log::REPEATING;
 use lusd_sam::{TaskTag, Transport};
 use tracing::warn;
 
@@ -112,7 +113,7 @@ fn end_of(task: &Task, Operation { offset, writes, .. }: Operation, outcome: Out
         // A full pool refuses every write, and the back end logs that once.
         Outcome::Done(Err(BackendError::NoSpace)) => lusd_scsi::BackendError::NoSpace,
         Outcome::Done(Err(error)) => {
-            warn!(lu = %task.unit.name, lun = %task.lun, ?error, writes, "a command failed in the backend");
+            warn!(name: REPEATING, lu = %task.unit.name, lun = %task.lun, ?error, writes, "a command failed in the backend");
             scsi_error(error, writes)
         }
         outcome => unreachable!("{outcome:?} does not end a local operation"),

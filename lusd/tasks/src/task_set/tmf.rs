@@ -18,6 +18,7 @@ use std::sync::Arc;
 
 use lusd_block::lu::Unit;
 use lusd_block::reserve::store_reset;
+use lusd_common::log::REPEATING;
 use lusd_sam::{Referenced, TaskInfo, TmfFunction, TmfRequest, TmfResponse, Transport};
 use lusd_scsi::{AccessState, Lun, UnitAttention};
 use tracing::info;
@@ -36,7 +37,7 @@ impl Tasks {
         let lun = Lun::from_wire(request.lun.to_be_bytes());
         let slot = lun.and_then(|lun| Some((lun, self.luns.get(lun)?)));
         let unit = slot.map(|(_, slot)| slot.unit.clone());
-        info!(function = ?request.function, ?lun, lu = unit.as_ref().map(|unit| unit.name.as_str()), "task management");
+        info!(name: REPEATING, function = ?request.function, ?lun, lu = unit.as_ref().map(|unit| unit.name.as_str()), "task management");
         let (tag, waits) = (request.command_id, Waits::default());
         let response = match (request.function, slot) {
             (TmfFunction::AbortTask, _) => match request.referenced {
