@@ -1,4 +1,4 @@
-//! Decides whether a command gets buffer memory or a place in the command window, waits for it, or is refused. See
+//! Decides whether a command gets buffer memory, waits for it, or is refused. See
 //! doc/internals/decisions/0021-one-rule-for-waiting.md.
 //!
 //! Memory is limited for each Ceph pool, because a hung pool may hold on to its buffers for hours. A pool's limits are
@@ -45,16 +45,9 @@ pub enum Disk {
     Stalled,
 }
 
-/// The resource that a command needs.
+/// The memory that a command needs.
 #[derive(Clone, Copy, Debug)]
 pub enum Need {
-    /// A place in a command window that several disks share.
-    Slot {
-        /// The size of the window.
-        window: usize,
-        /// The older commands for disks that are not ready.
-        slow_commands: usize,
-    },
     /// A buffer for the command's data.
     Buffer {
         /// The size of the buffer.
@@ -118,14 +111,6 @@ impl Usage {
         self.hung > 0 && !self.may_hang(self.buffers + lusd_scsi::MAX_TRANSFER_BYTES as usize)
     }
 
-    /// Returns true if the pool's hung I/O keeps even a ready disk from getting a buffer of `bytes`.
-    pub fn starves(&self, bytes: usize) -> bool {
-        let unlimited = Self { connection_limit: usize::MAX, ..*self };
-        bytes > 0
-            && self.is_exhausted_by_hang()
-            && decide(Need::Buffer { bytes, held: 0 }, Disk::Ready, &unlimited) != Verdict::Grant
-    }
-
     /// Returns true if the pool has no memory left for large buffers.
     #[inline]
     pub fn is_tight(&self) -> bool {
@@ -142,7 +127,7 @@ impl Usage {
 /// The decision about a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// The command gets the resource now.
+    /// The command gets the memory now.
     Grant,
     /// The command asks again later.
     Wait,
@@ -155,12 +140,6 @@ pub enum Verdict {
 pub fn decide(need: Need, disk: Disk, usage: &Usage) -> Verdict {
     let limit = usage.connection_limit;
     match need {
-        Need::Slot { window, slow_commands } => match disk {
-            _ if slow_commands < slow_share(window) => Verdict::Grant,
-            Disk::Ready => Verdict::Grant,
-            Disk::Unserved => Verdict::Wait,
-            Disk::Throttled | Disk::Stalled => Verdict::Refuse,
-        },
         Need::Buffer { bytes, held } => {
             let (own, buffers) = (usage.connection_buffers + bytes, usage.buffers + bytes);
             let is_guaranteed = || buffers <= usage.sixteenths(2);
@@ -199,12 +178,6 @@ pub fn decide(need: Need, disk: Disk, usage: &Usage) -> Verdict {
     }
 }
 
-/// Returns the places in a shared command window that the commands for disks that are not ready may take.
-#[inline]
-pub fn slow_share(window: usize) -> usize {
-    (window * 3).div_ceil(4)
-}
-
 #[cfg(test)]
 mod tests {
     use super::Disk::{Ready, Stalled, Throttled, Unserved};
@@ -230,13 +203,10 @@ mod tests {
 
     #[test]
     fn verdict_follows_from_the_request_the_disk_and_the_usage() {
-        let slot = |slow_commands| Need::Slot { window: 128, slow_commands };
         let large = |held| Need::Buffer { bytes: MIB, held: held * MIB };
         let small = |held| Need::Buffer { bytes: 4096, held: held * MIB };
         let backlog = |may_pause| Need::Backlog { bytes: BURST, may_pause };
         for (need, used, expected) in [
-            (slot(95), [0; 5], [Grant; 4]),
-            (slot(96), [0; 5], [Grant, Refuse, Wait, Refuse]),
             (large(7), [7, 0, 7, 0, 0], [Grant; 4]),
             (large(8), [8, 0, 8, 0, 0], [Grant, Wait, Wait, Wait]),
             (large(0), [24, 0, 24, 0, 0], [Wait; 4]),

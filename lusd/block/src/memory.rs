@@ -278,9 +278,6 @@ impl Share {
     ///
     /// # Errors
     /// Any other verdict.
-    ///
-    /// # Panics
-    /// If `need` is not for memory.
     #[inline(always)]
     pub fn charge(self: &Arc<Self>, need: Need, disk: Disk) -> Result<Charge, Verdict> {
         let (account, bytes) = match need {
@@ -289,7 +286,6 @@ impl Share {
                 return Ok(Charge { share: self.clone(), bytes, reserve: false, account: Account::Credit });
             }
             Need::Backlog { bytes, .. } => (Account::Backlog, bytes),
-            Need::Slot { .. } => unreachable!("a place in the command window is not memory"),
         };
         let usage = self.usage();
         let verdict = if bytes == 0 { Verdict::Grant } else { decide(need, disk, &usage) };

@@ -30,7 +30,7 @@ refusals! {
     Conflict, "conflict", ReservationConflict, "A reservation excludes the host";
     Late, "late", Busy, "The host may have given the command up, and the disk may have newer data";
     Memory, "memory", Busy, "There is no memory for the write's unsolicited data";
-    MemoryBacklog, "memory_backlog", TaskSetFull, "The same, while the connection has other commands";
+    MemoryBacklog, "memory_backlog", TaskSetFull, "The same, while the disk has other commands, or for a forwarder or an NVMe host";
     Moved, "moved", CheckCondition, "The command cannot follow its disk to another daemon";
     NoAnswer, "no_answer", Busy, "The host has not answered a ping";
     NoOwner, "no_owner", Busy, "The daemon has not set the disk up yet, or a forwarded NVMe command could not be completed";
@@ -38,7 +38,7 @@ refusals! {
     Remapped, "remapped", Busy, "The host may have sent the command before its LUN was mapped or became writable";
     ReservationQueue, "reservation_queue", Busy, "Ceph has refused to store the reservations, or too many reservation commands wait";
     Unscanned, "unscanned", Busy, "The host's scan of a reused LUN is being recorded";
-    WindowShare, "window_share", TaskSetFull, "Slow disks have used up their share of the command window";
+    WindowShare, "window_share", TaskSetFull, "Throttled disks have used up their share of the command window";
 }
 
 /// The number of commands that this daemon has refused, by reason.

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!                                                                ┌─ served here ─► Order, Behind, Role, Host, Gate ─► Running ──────┐
-//!   command ─► Input ─► Slot ─► Quota ─► Memory ─► DataOut ─► route                                                                 ├─► end
+//!   command ─► Input ─────────► Quota ─► Memory ─► DataOut ─► route                                                                 ├─► end
 //!                                                                └─ elsewhere ───► Retry, Order, Host, Behind ──────────► Forwarded ┘
 //! ```
 //!

@@ -7,7 +7,6 @@ use crate::gateway::{Gateway, HOST, TARGET, limits, limits_with, until};
 use crate::initiator::{Command, Initiator, pattern};
 
 const KIB: usize = 1024;
-const TASK_SET_FULL: u8 = 0x28;
 
 /// Returns a new session and its first burst.
 fn log_in(gateway: &Gateway, number: usize, keys: &str) -> (Initiator, usize) {
@@ -96,7 +95,7 @@ fn every_session_gets_the_configured_first_burst_if_no_memory_is_reserved() {
 }
 
 #[test]
-fn disk_that_gets_no_buffer_in_a_hung_pool_leaves_a_quarter_of_the_window_to_other_disks() {
+fn disk_that_gets_no_buffer_in_a_hung_pool_may_fill_a_shared_window() {
     let (gateway, starved) = Gateway::with_ram(limits(), 1);
     let healthy = gateway.ram();
     starved.set_data_pool(Some(1));
@@ -106,11 +105,10 @@ fn disk_that_gets_no_buffer_in_a_hung_pool_leaves_a_quarter_of_the_window_to_oth
     host.run(&Command::read(0, 8).on(1)).good();
     let held = exhaust(&gateway, 1);
     let paused = clock::pause();
-    let reads = Vec::from_iter((0..128).map(|_| host.submit(&Command::read(0, 256))));
+    let reads = Vec::from_iter((0..127).map(|_| host.submit(&Command::read(0, 256))));
     host.ping();
     drop(paused);
-    assert!(reads[96..].iter().all(|tag| host.answer(*tag).status == TASK_SET_FULL));
     host.run(&Command::read(0, 256).on(1)).good();
     drop(held);
-    reads[..96].iter().for_each(|tag| drop(host.answer(*tag).good()));
+    reads.iter().for_each(|tag| drop(host.answer(*tag).good()));
 }

@@ -470,23 +470,19 @@ fn forwarder_cut_off_from_the_owner_reports_standby_before_the_lookup_timeout() 
 }
 
 #[test]
-fn commands_that_wait_long_for_an_owner_leave_a_quarter_of_the_window_to_other_disks() {
+fn commands_that_wait_long_for_an_owner_may_fill_a_shared_window() {
     let mut cluster = Cluster::start(&crate::waiting::real_limits());
     cluster.add_disk(0);
     let mut host = cluster.gateways[1].session();
     host.run(&Command::read(0, 8).on(1)).good();
     let stopped = cluster.gateways[0].runtime.block_on(cluster.units[0].stop(AccessState::Standby));
-    let (begun, tags) = (clock::now(), [(); 100].map(|()| host.submit(&Command::read(0, 8))));
-    for tag in &tags[96..] {
-        assert_eq!(host.answer(*tag).status, 0x28, "TASK SET FULL");
-    }
-    assert_eq!(clock::since(begun).as_secs(), 3);
-    clock::pass(clock::STEP);
-    assert_eq!(host.run(&Command::read(0, 8)).status, 0x28, "TASK SET FULL");
+    let mut tags = Vec::from([(); 100].map(|()| host.submit(&Command::read(0, 8))));
+    crate::waiting::stay(&mut host, 5);
+    tags.push(host.submit(&Command::read(0, 8)));
     host.run(&Command::read(0, 8).on(1)).good();
     cluster.units[0].serve(cluster.next_epoch(), stopped.unwrap());
-    for tag in &tags[..96] {
-        host.answer(*tag).good();
+    for tag in tags {
+        host.answer(tag).good();
     }
 }
 

@@ -166,8 +166,10 @@ fn target_keeps_reading_data_out_for_earlier_writes_while_later_commands_wait_fo
 /// Two writes get the connection's memory, and the third waits. The daemon has none for further unsolicited data.
 #[test]
 fn write_with_unsolicited_data_gets_task_set_full_if_no_buffer_memory_is_free() {
-    let (gateway, _) = Gateway::with_ram(memory_limits(256 * KIB, 128 * KIB), 1);
+    let (gateway, unit) = Gateway::with_ram(memory_limits(256 * KIB, 128 * KIB), 1);
+    gateway.publish_luns(&[(0, &unit), (1, &gateway.ram())]);
     let mut host = gateway.session_of(HOST, "InitialR2T=No\0FirstBurstLength=65536\0");
+    host.clear_attentions(1);
     let write = |i: u32| Command {
         immediate: 512,
         unsolicited: 64 * KIB - 512,
@@ -178,6 +180,7 @@ fn write_with_unsolicited_data_gets_task_set_full_if_no_buffer_memory_is_free() 
         let refused = host.submit(&write(i));
         assert_eq!(host.answer(refused).status, TASK_SET_FULL);
     }
+    assert_eq!(host.run(&write(0).on(1)).status, BUSY, "the disk has no other command");
     for (i, tag) in tags.into_iter().enumerate() {
         host.send_unsolicited(tag, &write(i as u32));
         host.answer(tag).good();

@@ -275,6 +275,25 @@ fn throttled_commands_leave_a_quarter_of_the_command_window_to_other_disks() {
     }
 }
 
+/// Linux would repeat the command at once, and lower the queue depth of all its disks each time.
+#[test]
+fn throttled_disk_without_a_command_gets_a_place_although_others_have_used_up_the_share() {
+    let gateway = Gateway::start(limits(), 1);
+    let disks = [gateway.ram(), gateway.ram()];
+    gateway.publish_luns(&[(0, &disks[0]), (1, &disks[1])]);
+    let mut host = gateway.session();
+    host.run(&Command::read(0, 1).on(1)).good();
+    for (lun, disk) in (0..).zip(&disks) {
+        disk.set_limits(bandwidth(100 << 10));
+        host.run(&Command::read(0, 2048).on(lun)).good();
+    }
+    let mut waiting = Vec::from([(); 96].map(|()| host.submit(&Command::read(0, 8))));
+    waiting.push(host.submit(&Command::read(0, 8).on(1)));
+    assert_eq!(host.run(&Command::read(0, 8).on(1)).status, TASK_SET_FULL);
+    disks.iter().for_each(|disk| disk.set_limits(Limits::default()));
+    waiting.into_iter().for_each(|tag| drop(host.answer(tag).good()));
+}
+
 /// Keeps the command window full of reads for `time`.
 fn flood(host: &mut Initiator, time: Duration) {
     let (begun, mut in_flight) = (clock::now(), 0);

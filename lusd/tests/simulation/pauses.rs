@@ -52,6 +52,11 @@ pub(crate) struct Io {
 pub(crate) trait Host {
     /// Repeats a command as the real host would. Returns its data, or the error that the application gets.
     async fn execute(&self, io: Io) -> Result<Bytes, String>;
+
+    /// Describes what keeps the host, once it is idle, from being as fast as at its start.
+    fn slowdown(&self) -> Option<String> {
+        None
+    }
 }
 
 struct Load<H> {

@@ -1,9 +1,10 @@
 //! A site with 200 hosts, three pools and default options goes through a long outage of one pool or of all.
 //!
 //! * No host gets an error that it would not get from a disk that only waits.
-//! * Each command for a healthy pool completes within [`HEALTHY_LATENCY`].
+//! * Each command for a healthy pool completes within [`HEALTHY_LATENCY`], unless hung disks fill its iSCSI session.
 //! * The daemons' buffers stay within the limits of doc/sizing.md, and are all freed in the end.
 //! * Every command completes within [`RECOVERY`] after the outage, and no write lands on a later one.
+//! * Within [`SLOWDOWN`] after the outage, each host has its queue depths and its command window back.
 
 mod machine;
 mod plan;
@@ -35,6 +36,8 @@ use crate::sim::{Sim, lock, report};
 const HEALTHY_LATENCY: Duration = Duration::from_secs(10);
 /// Longer than the longest delay between two retries of a host.
 const RECOVERY: Duration = Duration::from_secs(70);
+/// How long after the outage a host may be slower than before it.
+const SLOWDOWN: Duration = Duration::from_secs(60);
 /// A run continues for this long after its first violation, so that the summary shows the extent of the fault.
 const AFTERMATH: Duration = Duration::from_secs(20);
 
@@ -68,7 +71,7 @@ impl Site {
         Rc::new(Self { cluster, plan, has_ended: Cell::new(false), summary: RefCell::default() })
     }
 
-    fn now(&self) -> Duration {
+    pub(crate) fn now(&self) -> Duration {
         self.cluster.sim.now()
     }
 
@@ -76,7 +79,7 @@ impl Site {
         self.plan.end().saturating_sub(self.now())
     }
 
-    async fn sleep_until(&self, time: Duration) {
+    pub(crate) async fn sleep_until(&self, time: Duration) {
         sleep(time.saturating_sub(self.now())).await;
     }
 

@@ -1,8 +1,9 @@
-//! Gathers the facts about a task's disk for [`lusd_block::admission`], and applies its verdicts on the command window.
+//! Gathers the facts about a task's disk for [`lusd_block::admission`], and limits the throttled disks' share of the
+//! command window. A stalled disk has no such limit, because hosts remember TASK SET FULL long after the stall.
 
 use std::time::{Duration, Instant};
 
-use lusd_block::admission::{Disk, Need, Usage, Verdict, decide, slow_share};
+use lusd_block::admission::Disk;
 use lusd_block::qos::{Cost, cost_of, cost_of_command};
 use lusd_block::stale::is_older;
 use lusd_sam::Transport;
@@ -11,11 +12,16 @@ use lusd_scsi::opcode;
 use super::context::TaskContext;
 use super::qos::Demand;
 use super::state::Tasks;
-use super::task::{Halt, State, Task, Wait};
+use super::task::{State, Task, Wait};
 use crate::refusal::Refusal;
 
 /// A command that has been at a limited LU's owner for this long is taken to be throttled.
 const THROTTLED_AFTER: Duration = Duration::from_millis(250);
+
+/// Returns the places in a shared command window that throttled commands may take.
+fn throttled_share(window: u32) -> usize {
+    (window as usize * 3).div_ceil(4)
+}
 
 /// The connection's older commands that queue together with a task.
 #[derive(Default)]
@@ -112,7 +118,7 @@ impl Tasks {
             let since = match state {
                 State::Forwarded => other.attempt.as_ref().map(|attempt| attempt.sent),
                 State::Waiting(Wait::Quota | Wait::Retry(_), _) => Some(other.stamp.accepted),
-                State::Waiting(Wait::DataOut | Wait::Slot, _) => None,
+                State::Waiting(Wait::DataOut, _) => None,
                 _ => continue,
             };
             queue.held += other.charged();
@@ -122,75 +128,51 @@ impl Tasks {
         (if queue.since.is_some_and(|since| cx.is_overdue(since)) { Disk::Stalled } else { known }, queue)
     }
 
-    /// Admits a new command that is forwarded, has limits, is for an unresponsive LU, or follows one that lacks memory.
+    /// Admits a new command that is forwarded or has limits.
     #[cold]
     pub(super) fn admit_to_slow_lu(
         &mut self,
         task: &mut Task,
         cx: &TaskContext<'_, impl Transport>,
-    ) -> Result<(), Halt> {
+    ) -> Result<(), Refusal> {
         self.window.record_use(task.lun);
         self.charge_quota(task, cx.now);
-        match self.claim_slot(task, cx) {
-            // The task must take its unsolicited data before it can wait.
-            Err(Halt::Wait(_)) => Ok(()),
-            claimed => claimed,
-        }
+        if self.exceeds_share(task, cx) { Err(Refusal::WindowShare) } else { Ok(()) }
     }
 
-    /// Returns true if the task may have a place in the part of the command window that is kept for disks that are ready.
-    /// An NVMe queue makes room by itself. Path checks, reservation commands and heartbeats are few, and must get through.
+    /// Returns true if the connection has another command for the task's LUN. Only then is TASK SET FULL allowed (SAM-5
+    /// 5.3.1): the host waits for that command, and would otherwise repeat the task at once.
+    pub(super) fn has_other_command(&self, task: &Task) -> bool {
+        self.table.iter().any(|(other, _)| other.lun == task.lun && other.tag != task.tag)
+    }
+
+    /// Returns true if a task for a limited LU may have a place in the part of the command window that is kept for other
+    /// disks. An NVMe queue makes room by itself. Path checks, reservation commands and heartbeats are few, and must get
+    /// through.
     pub(super) fn competes_for_slot(&self, task: &Task, cx: &TaskContext<'_, impl Transport>) -> bool {
-        self.window.is_shared()
-            && cx.proto.tasks_len() > slow_share(cx.proto.command_window() as usize)
+        task.unit.is_limited()
+            && self.window.is_shared()
+            && cx.proto.tasks_len() > throttled_share(cx.proto.command_window())
             && self.nexus.profile().has_task_set_full
             && task.cost().is_some()
             && !opcode::is_lock_update(&task.cdb)
+            && self.has_other_command(task)
     }
 
-    /// Fails if the session's other LUs need the task's place in the command window.
-    pub(super) fn claim_slot(
-        &self,
-        task: &mut Task,
-        cx: &TaskContext<'_, impl Transport>,
-    ) -> Result<(), Halt> {
-        task.lacks_slot = false;
-        if !self.competes_for_slot(task, cx) {
-            return Ok(());
+    /// Returns true if the task is throttled, and the session's other LUs need its place in the command window.
+    fn exceeds_share(&self, task: &Task, cx: &TaskContext<'_, impl Transport>) -> bool {
+        let is_throttled = |task: &Task| self.known_state(task, cx) == Disk::Throttled;
+        if !self.competes_for_slot(task, cx) || !is_throttled(task) {
+            return false;
         }
-        // A disk that gets no buffer has no I/O that could show that it hangs.
-        let is_starved = |task: &Task| cx.memory.of(task.unit.data_pool()).usage().starves(task.missing);
-        let has_buffer = |(other, _): &(Task, State)| other.is_for(&task.unit) && other.missing == 0;
-        let disk = match self.known_state(task, cx) {
-            Disk::Ready if is_starved(task) && !self.table.iter().any(has_buffer) => Disk::Stalled,
-            known if task.plan.is_some() => known,
-            // Only the age of its commands shows what happens to a disk at its owner.
-            known => match self.examine_queue(task, known, cx) {
-                (Disk::Throttled, queue)
-                    if !queue.since.is_some_and(|since| is_older(since, THROTTLED_AFTER, cx.now)) =>
-                {
-                    Disk::Ready
-                }
-                // The first command for a disk searches for its owner.
-                (Disk::Unserved, Queue { since: None, .. }) => Disk::Ready,
-                (disk, _) => disk,
-            },
+        // Only the age of its commands shows what happens to a disk at its owner.
+        let waits_at_owner = || {
+            let (_, queue) = self.examine_queue(task, Disk::Throttled, cx);
+            queue.since.is_some_and(|since| is_older(since, THROTTLED_AFTER, cx.now))
         };
-        if disk == Disk::Ready {
-            return Ok(());
-        }
-        let is_slow = |other: &Task| {
-            other.is_for(&task.unit) || self.known_state(other, cx) != Disk::Ready || is_starved(other)
-        };
-        let older = self.table.iter().filter(|(other, _)| !task.is_older_than(other) && is_slow(other));
-        let window = cx.proto.command_window() as usize;
-        match decide(Need::Slot { window, slow_commands: older.count() }, disk, &Usage::default()) {
-            Verdict::Grant => Ok(()),
-            Verdict::Wait => {
-                task.lacks_slot = true;
-                Err(Wait::Slot.into())
-            }
-            Verdict::Refuse => Err(Refusal::WindowShare.into()),
-        }
+        let throttled =
+            self.table.iter().filter(|(other, _)| other.is_for(&task.unit) || is_throttled(other));
+        (task.plan.is_some() || waits_at_owner())
+            && throttled.count() >= throttled_share(cx.proto.command_window())
     }
 }

@@ -43,7 +43,6 @@ impl Tasks {
         // A task that waits anyway needs no buffer yet, and its data is not requested ahead of older writes.
         let is_deferred = task.missing > task.unsolicited_bytes()
             && (task.stamp.is_throttled
-                || task.lacks_slot
                 || task.request_bytes() > 0
                     && (self.table.lacks_memory
                         || self.requested_bytes() >= self.request_limit.bytes(cx.now)));
@@ -121,7 +120,7 @@ impl Tasks {
                 self.paused_since.get_or_insert(cx.now);
                 Err(Wait::Input.into())
             }
-            Err(_) => Err(self.memory_refusal(cx).into()),
+            Err(_) => Err(self.memory_refusal(task).into()),
         }
     }
 
@@ -137,9 +136,13 @@ impl Tasks {
             && !self.nexus.membership().is_some_and(|membership| membership.session.has_fence())
     }
 
-    /// Returns the refusal for a lack of memory. TASK SET FULL tells the host to wait for one of its other commands.
-    pub(super) fn memory_refusal(&self, cx: &TaskContext<'_, impl Transport>) -> Refusal {
-        if cx.proto.tasks_len() > 1 || self.nexus.returns_commands() {
+    /// Returns the refusal for a lack of memory. TASK SET FULL tells an iSCSI host to wait for one of the disk's other
+    /// commands. Forwarders and NVMe queues back off after it.
+    pub(super) fn memory_refusal(&self, task: &Task) -> Refusal {
+        if self.nexus.returns_commands()
+            || !self.nexus.profile().has_task_set_full
+            || self.has_other_command(task)
+        {
             Refusal::MemoryBacklog
         } else {
             Refusal::Memory
@@ -161,7 +164,8 @@ impl Tasks {
             }
             if self.classify(task, cx).0 == Disk::Stalled {
                 let (task, _) = self.table.take(tag).expect("found above");
-                self.end(task, self.memory_refusal(cx).into(), cx);
+                let refusal = self.memory_refusal(&task);
+                self.end(task, refusal.into(), cx);
             } else {
                 spared.push((task.lun, task.cdb[0]));
             }

@@ -138,11 +138,7 @@ impl Tasks {
             self.accept(task, cx)?;
             return Err(Wait::Capacity(refresh).into());
         }
-        if task.plan.is_none()
-            || task.hangs_here()
-            || self.qos.is_limited(&task.unit)
-            || self.table.lacks_memory
-        {
+        if task.plan.is_none() || self.qos.is_limited(&task.unit) {
             self.admit_to_slow_lu(task, cx)?;
         }
         self.advance(task, cx)
@@ -219,9 +215,6 @@ impl Tasks {
         loop {
             if task.intake == Intake::Undecided {
                 self.accept(task, cx)?;
-            }
-            if task.lacks_slot {
-                self.claim_slot(task, cx)?;
             }
             if task.stamp.is_throttled {
                 return Err(Wait::Quota.into());

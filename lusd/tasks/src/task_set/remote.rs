@@ -146,8 +146,7 @@ impl Tasks {
             is_write_protected: self.is_write_protected(task),
             proof: task.stamp.proof,
             arrival: task.stamp.arrival,
-            // If the owner has left, other disks may need the task's place in the window.
-            deadline: self.competes_for_slot(task, cx).then(|| cx.now + cx.stall_bound()),
+            deadline: None,
             ordered_until: may_change.then(|| cx.now + cx.stall_bound()),
             cancel: Rc::clone(&cancel),
         };
@@ -277,10 +276,12 @@ impl Tasks {
             }
             // The host may not retry often enough, and no other disk needs the command's place in the window.
             ForwardOutcome::Response(answer)
-                if answer.status == Status::TaskSetFull as u8
-                    && !self.competes_for_slot(&task, cx)
-                    && !task.is_overtaken() =>
+                if answer.status == Status::TaskSetFull as u8 && !self.competes_for_slot(&task, cx) =>
             {
+                if task.is_overtaken() {
+                    self.end(task, Refusal::Moved.into(), cx);
+                    return Ok(());
+                }
                 task.unit.forward_progress.note_wait(cx.now);
                 drop(task.take_ticket());
                 self.wait(task, Wait::Retry(cx.now + RETRY_DELAY), cx);
@@ -296,11 +297,7 @@ impl Tasks {
                 Err(End::Relayed(answer))
             }
             ForwardOutcome::NotReady(state) => self.answer_without_owner(&mut task, state, cx),
-            ForwardOutcome::Expired => {
-                task.lacks_slot = true;
-                self.restart(&mut task, cx)
-            }
-            ForwardOutcome::NoOwner => Err(Refusal::NoOwner.into()),
+            ForwardOutcome::NoOwner | ForwardOutcome::Expired => Err(Refusal::NoOwner.into()),
             ForwardOutcome::Cancelled => Err(Refusal::Aborted.into()),
             ForwardOutcome::ExecuteLocally if !task.is_overtaken() => Ok(()),
             ForwardOutcome::ExecuteLocally | ForwardOutcome::Overtaken => Err(Refusal::Moved.into()),

@@ -46,8 +46,6 @@ pub(super) struct Task {
     pub(super) missing: usize,
     /// True if the task has had backlog in place of its buffer. Its unsolicited data may then have arrived unreported.
     pub(super) had_backlog: bool,
-    /// True if the task must claim its place in the command window before it goes on.
-    pub(super) lacks_slot: bool,
     /// True for a read or write of an NVMe Copy, or of another daemon's EXTENDED COPY. It has the copy's time of arrival.
     pub(super) is_copy_step: bool,
     /// True if the command's forwarder forbids its writes.
@@ -123,8 +121,6 @@ impl State {
 pub(super) enum Wait {
     /// Memory for unsolicited data. The connection reads no input meanwhile.
     Input,
-    /// A place in the part of the command window that LUs without an owner may take.
-    Slot,
     /// QoS quota.
     Quota,
     /// Memory for a read buffer or for solicited data.
@@ -247,7 +243,6 @@ impl Task {
             charge: None,
             missing: 0,
             had_backlog: false,
-            lacks_slot: false,
             is_copy_step: false,
             is_write_protected: false,
             attempt: None,

@@ -30,7 +30,7 @@ impl Tasks {
             Wait::Input => {
                 let proven = if self.nexus.faces_host() { stamp.proof.time } else { cx.since };
                 let since = proven.max(self.paused_since?);
-                is_older(since, input_pause_max(cx.stall_bound()), cx.now).then(|| self.memory_refusal(cx))
+                is_older(since, input_pause_max(cx.stall_bound()), cx.now).then(|| self.memory_refusal(task))
             }
             Wait::Role | Wait::Host if self.nexus.profile().abandons_whole_paths => {
                 is_older(stamp.timeout_start, cx.wait_max(stamp), cx.now).then_some(Refusal::NoAnswer)
@@ -44,7 +44,7 @@ impl Tasks {
             Wait::Quota => Some(Refusal::Qos),
             Wait::Memory => Some(Refusal::Memory),
             Wait::Behind(_) | Wait::Gate(_) | Wait::Room => Some(Refusal::Blocked),
-            Wait::Slot | Wait::DataOut | Wait::Capacity(_) | Wait::Retry(_) | Wait::Order => None,
+            Wait::DataOut | Wait::Capacity(_) | Wait::Retry(_) | Wait::Order => None,
         }
     }
 
@@ -58,7 +58,7 @@ impl Tasks {
                 }
                 Wait::Order if self.nexus.shares_session() => true,
                 Wait::Retry(time) => now >= time,
-                Wait::Slot | Wait::Order => is_scan || progress != self.table.progress,
+                Wait::Order => is_scan || progress != self.table.progress,
                 Wait::Behind(older) => match self.table.get(older) {
                     // Reads and trims pass a change once its pool is full.
                     Some((_, State::Waiting(..))) => is_scan && task.unit.writes_wait_for_room(),

@@ -2,8 +2,8 @@
 //! no cost. This matters for QEMU, which fails a command at its eighth refusal.
 //!
 //! All LUs of a session share one command window, so the window is reduced only if the session has used just one LU. That
-//! excludes a Linux host with several LUs, because Linux reads every LU that it discovers, but Linux handles TASK SET FULL
-//! well.
+//! excludes a Linux host with several LUs, because Linux reads every LU that it discovers. Linux does not count refusals,
+//! and lowers its queue depth by itself.
 
 use std::time::{Duration, Instant};
 

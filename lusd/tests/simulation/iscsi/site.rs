@@ -1,5 +1,6 @@
 //! The iSCSI hosts of [`crate::site`]: their pings, timeouts and retries. Each has one path.
 
+mod depth;
 mod driver;
 
 use std::cell::Cell;
@@ -30,6 +31,16 @@ const LINUX_ATTEMPT: Duration = Duration::from_secs(240);
 const ABORT_TIMEOUT: Duration = Duration::from_secs(15);
 const NO_TIMEOUT: Duration = Duration::from_secs(86_400);
 const RETRY_DELAY: Duration = Duration::from_millis(250);
+/// The default of `kern.cam.da.retry_count`.
+const FREEBSD_RETRIES: u32 = 4;
+const FREEBSD_BUSY_DELAY: Duration = Duration::from_secs(1);
+
+/// Returns the value that the shipped udev rules write to a sysfs attribute, if the host has those rules.
+fn shipped_setting(kind: Kind, attribute: &str) -> Option<i64> {
+    let rules = include_str!("../../../../doc/hosts/60-lus.rules");
+    let (_, rest) = rules.split_once(&format!("ATTR{{{attribute}}}=\""))?;
+    rest.split('"').next()?.parse().ok().filter(|_| kind == Kind::LinuxWithShippedFiles)
+}
 
 pub(crate) struct Host {
     machine: Rc<Machine>,
@@ -47,6 +58,7 @@ impl Host {
             Kind::Windows => {}
             _ => drop(spawn_local(ping_like_linux(driver.clone()))),
         }
+        spawn_local(lose_connections(machine.clone(), driver.clone()));
         Self { machine, driver, aborting: Mutex::default() }
     }
 
@@ -80,8 +92,11 @@ impl Host {
                 End::Silent
             }
         };
-        let is_refused = matches!(end, End::Failed(BUSY | TASK_SET_FULL, _));
-        driver.finish(io, tag, is_refused && kind != Kind::Qemu);
+        driver.finish(io, tag, &end);
+        if matches!(end, End::Failed(TASK_SET_FULL, _)) && !driver.has_commands_for(io) {
+            self.machine
+                .violate("TASK SET FULL FOR AN IDLE DISK", &format!("{io:?} gets TASK SET FULL alone"));
+        }
         if !end.is_good() {
             self.machine.count(name(&end));
         }
@@ -109,9 +124,33 @@ impl Host {
         }
     }
 
+    /// FreeBSD takes TASK SET FULL for BUSY if the disk has no other command.
+    async fn execute_like_freebsd(&self, io: Io) -> Result<Bytes, String> {
+        let (ticket, mut retries) = (self.driver.ticket(), 0);
+        loop {
+            match self.attempt(io, ticket, false).await {
+                End::Good(data) => return Ok(data),
+                End::SessionLost => {}
+                End::Failed(TASK_SET_FULL, _) if self.driver.has_commands_for(io) => {}
+                end @ (End::UnitAttention(..) | End::Failed(BUSY | TASK_SET_FULL, _))
+                    if retries < FREEBSD_RETRIES =>
+                {
+                    retries += 1;
+                    self.machine.observe("retries used", retries as usize);
+                    if let End::Failed(..) = end {
+                        sleep(FREEBSD_BUSY_DELAY).await;
+                    }
+                }
+                end => return Err(format!("{end:?} after {retries} retries")),
+            }
+        }
+    }
+
     async fn execute_like_kernel(&self, io: Io) -> Result<Bytes, String> {
-        let is_windows = self.machine.plan.kind == Kind::Windows;
+        let kind = self.machine.plan.kind;
+        let is_windows = kind == Kind::Windows;
         let limit = if is_windows { FAILURES } else { FAILURES + ONE_FAILURE };
+        let counts_retries = shipped_setting(kind, "max_retries") != Some(-1);
         let (ticket, mut issued, mut failures, mut may_abort) =
             (self.driver.ticket(), Instant::now(), 0, !is_windows);
         loop {
@@ -126,7 +165,7 @@ impl Host {
                 | End::SessionLost
                 | End::UnitAttention(..)
                 | End::TaskAborted
-                | End::Failed(_, [ABORTED_COMMAND, ..]) => ONE_FAILURE,
+                | End::Failed(_, [ABORTED_COMMAND, ..]) => ONE_FAILURE * u32::from(counts_retries),
                 _ => limit,
             };
             if failures >= limit {
@@ -148,8 +187,13 @@ impl pauses::Host for Host {
     async fn execute(&self, io: Io) -> Result<Bytes, String> {
         match self.machine.plan.kind {
             Kind::Qemu => self.execute_like_qemu(io).await,
+            Kind::FreeBsd => self.execute_like_freebsd(io).await,
             _ => self.execute_like_kernel(io).await,
         }
+    }
+
+    fn slowdown(&self) -> Option<String> {
+        self.driver.slowdown()
     }
 }
 
@@ -161,6 +205,14 @@ fn name(end: &End) -> &'static str {
         End::Silent => "timed out",
         End::SessionLost => "lost with a session",
         _ => "other statuses",
+    }
+}
+
+/// Ends the host's connections as restarts of its daemon would.
+async fn lose_connections(machine: Rc<Machine>, driver: Rc<Driver>) {
+    for time in machine.site.plan.connection_losses(machine.plan.kind) {
+        machine.site.sleep_until(time).await;
+        driver.session().inspect(|session| session.close());
     }
 }
 

@@ -12,7 +12,7 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::plan::{BEGIN, Burst, HostPlan};
-use super::{HEALTHY_LATENCY, Kind, Site};
+use super::{HEALTHY_LATENCY, Kind, SLOWDOWN, Site};
 use crate::data_path::disk::{BLOCK_BYTES, NVME_EXTENT_BYTES};
 use crate::pauses::{Host, Io};
 use crate::sim::{lock, report};
@@ -64,6 +64,12 @@ impl Machine {
         self.site.summary.borrow_mut().observe(self.plan.kind, name, value);
     }
 
+    /// Fails the run because of a refusal that has harmed the host.
+    pub(crate) fn violate(&self, sort: &'static str, text: &str) {
+        report!(self.site.cluster.sim, NeedlessRefusal, "{text}");
+        self.site.summary.borrow_mut().violate(self.plan.kind, sort, self.site.now(), text);
+    }
+
     /// Begins or ends a pause that does not count towards the latency of the host's commands.
     pub(crate) fn set_stopped(&self, is_stopped: bool) {
         if self.is_stopped.replace(is_stopped) {
@@ -77,6 +83,22 @@ impl Machine {
             disks.spawn_local(self.clone().use_disk(host.clone(), lu));
         }
         disks.join_all().await;
+        self.regain_speed(&*host).await;
+    }
+
+    /// Keeps the disks in use until the host is as fast as before the outage.
+    async fn regain_speed(&self, host: &impl Host) -> Option<()> {
+        while let Some(slowdown) = host.slowdown() {
+            if self.site.now() >= self.site.plan.end() + SLOWDOWN {
+                self.violate("SLOW AFTER THE OUTAGE", &format!("{:?} still has {slowdown}", self.plan));
+                break;
+            }
+            sleep(Duration::from_millis(500)).await;
+            for lu in self.plan.lus.clone() {
+                self.execute(host, lu, 0, SMALL_BYTES, true).await?;
+            }
+        }
+        Some(())
     }
 
     /// Returns `None` after an error.
@@ -152,7 +174,7 @@ impl Machine {
         self.numbers.borrow_mut().insert((lu, slot), number);
         let io = Io { lu, slot, number: (!is_read).then_some(number), bytes };
         self.count("issued");
-        let result = if self.site.plan.hangs(lu) {
+        let result = if self.site.plan.hangs(lu) || self.site.plan.fills_window(&self.plan) {
             host.execute(io).await
         } else {
             self.execute_in_time(host, io).await
@@ -163,8 +185,7 @@ impl Machine {
             Err(error) => {
                 let text =
                     format!("{} fails after {:?}: {error}", self.describe(io), self.site.now() - issued);
-                report!(cluster.sim, NeedlessRefusal, "{text}");
-                self.site.summary.borrow_mut().violate(self.plan.kind, "ERRORS", self.site.now(), &text);
+                self.violate("ERRORS", &text);
                 return None;
             }
         };

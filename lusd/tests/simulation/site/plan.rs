@@ -10,6 +10,8 @@ const HOSTS: usize = 200;
 pub(super) const POOLS: usize = 3;
 /// The hosts of a crowded site that are not part of the crowd.
 const BYSTANDERS: usize = 20;
+/// The disks of a host in [`Layout::LargeTargets`]. All but one are in the first pool.
+const LARGE_TARGET_LUNS: usize = 6;
 /// The hosts log in and work before the outage begins at this time.
 pub(super) const BEGIN: Duration = Duration::from_secs(15);
 
@@ -19,9 +21,10 @@ pub(crate) enum Kind {
     Qemu,
     /// With a command timeout of 120 s.
     Linux,
-    LinuxWithoutTimeout,
+    LinuxWithShippedFiles,
     Windows,
     LinuxOverNvme,
+    FreeBsd,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,6 +35,8 @@ enum Layout {
     CrowdAtOwner,
     /// Nearly all hosts are busy QEMUs in the first pool. All hosts reach the owner through one forwarder.
     CrowdAtForwarder,
+    /// Hosts of all kinds have enough busy disks in the first pool to fill their windows, and lose their connections.
+    LargeTargets,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -55,6 +60,10 @@ impl Case {
             hung_pools: if seed % 4 < 2 { 1 } else { POOLS },
             length,
         }
+    }
+
+    pub(super) fn with_large_targets(self) -> Self {
+        Self { layout: Layout::LargeTargets, ..self }
     }
 
     pub(super) fn with_hosts(self, hosts: usize) -> Self {
@@ -110,26 +119,52 @@ impl Plan {
         self.pools[lu] < self.case.hung_pools
     }
 
+    /// Returns true if an iSCSI host's commands for hung disks can leave no place in the window for its other disks.
+    pub(super) fn fills_window(&self, host: &HostPlan) -> bool {
+        self.case.layout == Layout::LargeTargets && host.kind != Kind::LinuxOverNvme
+    }
+
+    /// Returns the times at which an iSCSI host loses its connection. A rolling restart costs three connections. Hosts that
+    /// count the losses, or the new sessions' unit attentions, against their retries get one restart, and the others three.
+    pub(crate) fn connection_losses(&self, kind: Kind) -> Vec<Duration> {
+        let losses = match kind {
+            _ if self.case.layout != Layout::LargeTargets => 0,
+            Kind::LinuxWithShippedFiles => 9,
+            _ => 3,
+        };
+        (0..losses).map(|loss| BEGIN + Duration::from_secs(15 + 4 * loss)).collect()
+    }
+
     pub(super) fn end(&self) -> Duration {
         BEGIN + self.case.length
     }
 
     fn add_host(&mut self, sim: &Sim, index: usize) {
-        const OTHERS: [Kind; 4] =
-            [Kind::Linux, Kind::LinuxWithoutTimeout, Kind::Windows, Kind::LinuxOverNvme];
+        const OTHERS: [Kind; 5] =
+            [Kind::Linux, Kind::LinuxWithShippedFiles, Kind::Windows, Kind::LinuxOverNvme, Kind::FreeBsd];
         let layout = self.case.layout;
-        let is_in_crowd = layout != Layout::Mixed && index >= BYSTANDERS;
+        let (is_spread, is_large) =
+            (matches!(layout, Layout::Mixed | Layout::LargeTargets), layout == Layout::LargeTargets);
+        let is_in_crowd = !is_spread && index >= BYSTANDERS;
         let kind = OTHERS.get(index % 10).copied().filter(|_| !is_in_crowd).unwrap_or(Kind::Qemu);
         let daemon = match layout {
-            Layout::Mixed => sim.index(DAEMONS),
+            Layout::Mixed | Layout::LargeTargets => sim.index(DAEMONS),
             Layout::CrowdAtOwner => 0,
             Layout::CrowdAtForwarder => 1,
         };
-        let luns = if kind == Kind::Qemu { 1 } else { pick(sim, &[1, 2, 3]) };
+        let luns = match kind {
+            Kind::Qemu => 1,
+            _ if is_large => LARGE_TARGET_LUNS,
+            _ => pick(sim, &[1, 2, 3]),
+        };
         let lus = self.owners.len()..self.owners.len() + luns;
-        for _ in lus.clone() {
-            self.owners.push(if layout == Layout::Mixed { sim.index(DAEMONS) } else { 0 });
-            self.pools.push(if is_in_crowd { 0 } else { pick(sim, &[0, 0, 1, 2]) });
+        for lun in 1..=luns {
+            self.owners.push(if is_spread { sim.index(DAEMONS) } else { 0 });
+            self.pools.push(match lun {
+                LARGE_TARGET_LUNS => 1,
+                _ if is_in_crowd || is_large => 0,
+                _ => pick(sim, &[0, 0, 1, 2]),
+            });
         }
         let depth = match kind {
             Kind::Qemu if is_in_crowd && sim.chance(800) => 128,
@@ -138,6 +173,7 @@ impl Plan {
             _ => 32,
         };
         let kib = match kind {
+            _ if is_large => 4,
             Kind::Qemu if is_in_crowd => pick(sim, &[256, 512]),
             Kind::Windows => pick(sim, &[64, 256]),
             Kind::LinuxOverNvme => pick(sim, &[16, 128, 512]),
@@ -152,7 +188,7 @@ impl Plan {
             BEGIN + sim.ms(0..=self.case.length.as_millis() as u64 / 2)
         };
         let (is_read, is_repeated) = (!is_in_crowd && sim.chance(200), sim.chance(200));
-        let burst = (is_in_crowd || sim.chance(650)).then_some(Burst {
+        let burst = (is_in_crowd || is_large || sim.chance(650)).then_some(Burst {
             at,
             depth,
             bytes: kib << 10,

@@ -32,6 +32,15 @@ fn small_site_only_pauses_in_a_long_outage() {
     }
 }
 
+#[test]
+fn hosts_with_full_windows_are_as_fast_as_before_a_minute_after_an_outage_with_restarts() {
+    let case = Case::new(1, Duration::from_secs(55)).with_large_targets().with_hosts(16);
+    let results = [0, 1, 2].map(|seed| run(seed, case));
+    assert!(
+        results.iter().all(|summary| summary.as_ref().is_some_and(|it| it.contains("lost with a session")))
+    );
+}
+
 mod exhaustive {
     use super::*;
 

@@ -10,8 +10,10 @@ use lus_load::iscsi::task::Command;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{sleep, timeout};
 
+use super::depth::QueueDepths;
 use crate::data_path::disk::BLOCK_BYTES;
-use crate::iscsi::pauses::INITIATOR;
+use crate::data_path::log::End;
+use crate::iscsi::pauses::{BUSY, INITIATOR, TASK_SET_FULL};
 use crate::iscsi::session::{Initiator, Session, Submitted};
 use crate::iscsi::terms::Terms;
 use crate::pauses::Io;
@@ -63,14 +65,17 @@ pub(super) struct Driver {
     queue: RefCell<BTreeMap<u64, Queued>>,
     last_ticket: Cell<u64>,
     luns: Vec<RefCell<Lun>>,
+    depths: RefCell<QueueDepths>,
+    window_at_login: Cell<u32>,
     changed: Notify,
 }
 
 impl Driver {
     pub(super) fn new(machine: Rc<Machine>) -> Self {
-        let (session, queue, last_ticket, changed) = Default::default();
+        let (session, queue, last_ticket, window_at_login, changed) = Default::default();
         let luns = machine.plan.lus.clone().map(|_| RefCell::default()).collect();
-        Self { machine, session, queue, last_ticket, luns, changed }
+        let depths = QueueDepths::new(machine.plan.kind, machine.plan.lus.len()).into();
+        Self { machine, session, queue, last_ticket, luns, depths, window_at_login, changed }
     }
 
     pub(super) fn session(&self) -> Option<Rc<Session>> {
@@ -95,12 +100,33 @@ impl Driver {
     }
 
     /// Records the end of a command.
-    pub(super) fn finish(&self, io: Io, tag: u32, blocks_lun: bool) {
+    pub(super) fn finish(&self, io: Io, tag: u32, end: &End) {
         let mut lun = self.luns[self.lun(io)].borrow_mut();
         lun.in_flight.remove(&tag);
         lun.timed_out.remove(&tag);
-        lun.is_blocked = blocks_lun && !lun.in_flight.is_empty();
+        let is_refused = matches!(end, End::Failed(BUSY | TASK_SET_FULL, _));
+        lun.is_blocked = is_refused && self.machine.plan.kind != Kind::Qemu && !lun.in_flight.is_empty();
+        let (mut depths, now) = (self.depths.borrow_mut(), self.machine.site.now());
+        match end {
+            End::Good(_) => depths.note_success(self.lun(io), now),
+            End::Failed(TASK_SET_FULL, _) => {
+                depths.note_task_set_full(self.lun(io), lun.in_flight.len(), now)
+            }
+            _ => {}
+        }
         self.changed.notify_one();
+    }
+
+    pub(super) fn has_commands_for(&self, io: Io) -> bool {
+        !self.luns[self.lun(io)].borrow().in_flight.is_empty()
+    }
+
+    /// Describes the limit that keeps an idle host from sending as many commands as after its first login.
+    pub(super) fn slowdown(&self) -> Option<String> {
+        let (window, before) =
+            (self.session().map_or(0, |it| it.numbering.window()), self.window_at_login.get());
+        let reduced = (window < before).then(|| format!("a command window of {window} of {before}"));
+        self.depths.borrow().slowdown().or(reduced)
     }
 
     /// Asks for a reset of a command's LU, which ends all commands of that LU.
@@ -136,6 +162,7 @@ impl Driver {
             return None;
         }
         self.machine.count("logins");
+        self.window_at_login.update(|before| before.max(session.numbering.window()));
         self.machine.observe("window at login", session.numbering.window() as usize);
         self.machine.observe("first burst", session.terms.get().first_burst);
         Some(session)
@@ -178,7 +205,10 @@ impl Driver {
     fn dispatch(&self, session: &Rc<Session>) {
         let mut queue = self.queue.borrow_mut();
         let may_go = |_: &u64, queued: &mut Queued| {
-            queued.io.is_none_or(|io| !self.luns[self.lun(io)].borrow().is_blocked)
+            queued.io.is_none_or(|io| {
+                let lun = self.luns[self.lun(io)].borrow();
+                !lun.is_blocked && lun.in_flight.len() < self.depths.borrow().of(self.lun(io))
+            })
         };
         for (_, Queued { io, sent }) in queue.extract_if(.., may_go).take(session.numbering.window() as usize)
         {
