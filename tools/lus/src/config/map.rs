@@ -397,7 +397,10 @@ fn overwrite_error(map: &LusMap, backup: &LusMap) -> Failure {
 /// The steps that keep a host's queued writes for the original cluster away from this one's copies, for each protocol in use.
 fn host_steps(map: &LusMap) -> impl Iterator<Item = String> {
     let steps = [
-        (false, "iSCSI host must remove its multipath maps, unmount the disks and log out"),
+        (
+            false,
+            "iSCSI host must remove its multipath maps or delete its devices, unmount the disks and log out",
+        ),
         (true, "NVMe host must run `nvme disconnect -n SUBSYSTEM` and unmount the disks"),
     ];
     let steps = steps.into_iter().filter(|(is_nvme, _)| map.targets().any(|it| it.iqn.is_nqn() == *is_nvme));

@@ -20,7 +20,7 @@ Examples:
 
 First make sure that no host can still see the disks of the original cluster, \
 because the restored disks have the same WWNs and UUIDs. Hosts must also drop the writes that they have queued: iSCSI hosts \
-remove their multipath maps and log out, and NVMe hosts run nvme disconnect. See doc/site.md.
+remove their multipath maps or delete their devices, and log out, and NVMe hosts run nvme disconnect. See doc/site.md.
 
 Each disk is served from the image with the same name in this cluster, \
 unless its mirror ID shows that it is another image than in the backup. That ID also finds a renamed image.

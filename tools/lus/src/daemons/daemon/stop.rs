@@ -7,6 +7,7 @@ use serde_json::json;
 
 use crate::cli::error::{Failure, Result};
 use crate::cli::output::{Reply, count};
+use crate::cluster::daemon_reports;
 use crate::cluster::daemons::unopenable;
 use crate::cluster::session::Session;
 
@@ -16,7 +17,13 @@ Examples:
     until lus daemon ok-to-stop a; do sleep 5; done
 
 Exits with 0 if the remaining daemons can take over the logical units: they must be able to open the images, and hosts must be able to reach them. Otherwise exits with 16 (EBUSY) and prints the \
-reason to stderr. The command also lists hosts whose open sessions all end at the daemons being stopped, unless they use a floating portal that can move. Their I/O will stall until one of those daemons is back, but this alone does not fail the check.";
+reason to stderr. The command also lists hosts whose open sessions all end at the daemons being stopped, unless they use a floating portal that can move. Their I/O will stall until one of those daemons is back, but this alone does not fail the check. \
+Nor does I/O that hangs in Ceph, but the command then says what a stop would cost.";
+
+/// What a stop costs while Ceph does not complete a disk's I/O.
+const COST_IN_A_STALL: &str = "a stop now can delay the handover by lus_drain_timeout, and a rolling restart costs each host about \
+    three connections. Linux without 60-lus.rules fails a waiting command at the sixth lost connection, and QEMU can at \
+    the eighth. If you can, repair Ceph first";
 
 /// Runs `lus daemon ok-to-stop` for the daemons `ids`. The result depends on the map, on which daemons respond, and on
 /// where hosts are logged in.
@@ -26,16 +33,26 @@ pub(crate) async fn run(session: &Session, ids: &[DaemonId]) -> Result<Reply> {
         return Err(Refusal::NoSuchDaemon(unknown.clone()).into());
     }
     let targets: Vec<Iqn> = map.targets().map(|target| target.iqn.clone()).collect();
-    let silent = session.unresponsive_daemons(&map).await?;
+    let (silent, reports) =
+        tokio::join!(session.unresponsive_daemons(&map), daemon_reports::fetch(session, &map));
+    let silent = silent?;
+    let stalled =
+        Vec::from_iter(map.lus().filter(|lu| reports.is_stalled(lu.id)).map(|lu| lu.name().to_string()));
     let waiting = hosts_losing_all_paths(&map, &session.logins_and_sessions(&targets).await?, ids, &silent);
     let mut found = obstacles(&map, ids, &silent, session.now());
     if found.is_empty() {
         found.extend(unopenable(session, ids).await?);
     }
-    Ok(reply(&map, ids, &found, &waiting))
+    Ok(reply(&map, ids, &found, &waiting, &stalled))
 }
 
-fn reply(map: &LusMap, ids: &[DaemonId], obstacles: &[Obstacle], waiting: &[String]) -> Reply {
+fn reply(
+    map: &LusMap,
+    ids: &[DaemonId],
+    obstacles: &[Obstacle],
+    waiting: &[String],
+    stalled: &[String],
+) -> Reply {
     let reasons: Vec<String> = obstacles.iter().map(ToString::to_string).collect();
     let units = map.placements().filter(|placement| ids.contains(&placement.owner)).count();
     let json = json!({
@@ -44,12 +61,17 @@ fn reply(map: &LusMap, ids: &[DaemonId], obstacles: &[Obstacle], waiting: &[Stri
         "lus": units,
         "reasons": reasons,
         "hosts_that_wait": waiting,
+        "stalled_lus": stalled,
     });
     let names: Vec<String> = ids.iter().map(|id| format!("lus.{id}")).collect();
     let mut reply = Reply::data("", json);
     if !waiting.is_empty() {
         reply = reply
             .note(format!("hosts with no other known path, whose I/O will stall: {}", waiting.join(", ")));
+    }
+    if !stalled.is_empty() {
+        reply =
+            reply.note(format!("I/O hangs on {}: {COST_IN_A_STALL}", count(stalled.len(), "logical unit")));
     }
     match reasons.is_empty() {
         true if units == 0 => reply.note(format!("ok to stop {}", names.join(", "))),
@@ -77,7 +99,7 @@ mod tests {
         let later = Timestamp(origin().when.0 + 3_600_000_000);
         let reply =
             |map: &LusMap, ids: &[DaemonId], silent: &UnresponsiveDaemons, waiting: &[String], now| {
-                reply(map, ids, &obstacles(map, ids, silent, now), waiting)
+                reply(map, ids, &obstacles(map, ids, silent, now), waiting, &[])
             };
         let map = with_lu(&led(&with_daemon(&empty(), "a", 1), "a"), 1);
         let a: DaemonId = "a".parse().unwrap();
@@ -88,7 +110,7 @@ mod tests {
         assert_eq!(
             *answer.json(),
             json!({"ok_to_stop": false, "daemons": ["a"], "lus": 1, "reasons": ["no other daemon is up and in"],
-                "hosts_that_wait": ["iqn.x:host"]})
+                "hosts_that_wait": ["iqn.x:host"], "stalled_lus": []})
         );
         let failure = answer.into_result().unwrap_err();
         assert_eq!(failure.to_string(), "Error EBUSY: not ok to stop lus.a: no other daemon is up and in");
