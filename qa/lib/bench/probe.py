@@ -45,14 +45,16 @@ def machine_seconds():
 def connections(pid, portal):
     """How many established TCP connections end at `portal` (ADDRESS:PORT) in the network namespace of a process, the other ends not counted."""
     port = f":{int(portal.rpartition(':')[2]):04X}"
-    count = 0
+    # The kernel can list a connection twice while others come and go.
+    found = set()
     for table in ("tcp", "tcp6"):
         with _alive(pid):
             lines = pathlib.Path(f"/proc/{pid}/net/{table}").read_text().splitlines()
         for line in lines[1:]:
             fields = line.split()
-            count += fields[1].endswith(port) and fields[3] == _ESTABLISHED
-    return count
+            if fields[1].endswith(port) and fields[3] == _ESTABLISHED:
+                found.add((fields[1], fields[2]))
+    return len(found)
 
 
 def threads(pid):
