@@ -34,7 +34,7 @@ use serde::Serialize;
 pub use unsettled::{HandoverState, Nexus, PendingUnitAttentions};
 
 use crate::map::wire::{Corrupt, ENTITY_BYTES_MAX, message, name, pb, uuid};
-use crate::model::{BASE_WRITER, Fenced, WRITER};
+use crate::model::{BASE_WRITER, Fenced, REGISTER_BY_NAME_WRITER, WRITER};
 use crate::value::id::{ClientAddr, DaemonId, Epoch, LuId};
 
 /// Prefix of the names of the RADOS objects that hold the LUs' ownership records.
@@ -434,8 +434,11 @@ impl LuRecord {
             return Err(RecordError::InvalidReservations { lu: self.lu, flaw });
         }
         let mut next = self.step(self.state.clone())?;
-        next.min_writer =
-            if reservations.registrations.is_empty() { BASE_WRITER } else { RESERVATIONS_WRITER };
+        // A registration by name can outlive its host's setting, and an older daemon would take it for one of an ISID.
+        let writer = |it: &Registration| {
+            if it.isid == ANY_ISID { REGISTER_BY_NAME_WRITER } else { RESERVATIONS_WRITER }
+        };
+        next.min_writer = reservations.registrations.iter().map(writer).max().unwrap_or(BASE_WRITER);
         next.reservations = reservations;
         Ok(next)
     }

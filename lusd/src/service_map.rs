@@ -91,7 +91,7 @@ fn update_health_checks(service: &DataPath) {
     let lost = service.tasks.lost_registrations.list(lusd_common::clock::now()).into_iter().map(|lost| {
         let LostRegistration { host, target, lu } = lost;
         let remedy = command!("lus host register-by-name {} {} on", target, host);
-        let text = format!("{host} got a reservation conflict on {lu}, because it registered under another ISID; if it is a virtual machine, clear its keys and run: {remedy}");
+        let text = format!("{host} got a reservation conflict on {lu}, because it registered under another ISID; if it is a virtual machine, stop its cluster, remove the keys with lus lu unreserve, and for a listed host run: {remedy}");
         (HealthSubject::Host { initiator: host, target: Some(target), key: lu }, text)
     });
     service.block.health_checks.replace(Code::HostRegistration, lost);

@@ -281,7 +281,7 @@ codes! {
     HostRegistration "LUS_HOST_REGISTRATION" Warn, "1 host has lost a registration", "{} registrations were lost by their hosts",
         "in the last ten minutes, a host got a reservation conflict because its key belongs to an earlier session with another \
          ISID. QEMU's iSCSI driver takes a new ISID at each login", "let the host register again. For a virtual machine, first stop its cluster, \
-         remove the old keys with lus lu unreserve, and turn on lus host register-by-name";
+         remove the old keys with lus lu unreserve, and turn on lus host register-by-name. The warning ends ten minutes after the last conflict";
     PortalNoHolder "LUS_PORTAL_NO_HOLDER" Err, "1 floating portal is not served", "{} floating portals are not served",
         "no daemon that is up has an interface in a floating portal's subnet, or its holder has not configured the address", "start a daemon in that \
          subnet, fix the other problems that lus health detail lists, or remove the portal with lus portal rm ADDRESS";

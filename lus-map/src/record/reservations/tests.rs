@@ -46,6 +46,9 @@ fn reservations_survive_takeover_and_handover() {
         "versions without reservations must not write the record"
     );
     assert_eq!(LuRecord::decode(&LU, &with.encode()), Ok(with.clone()));
+    let mut by_name = reserved();
+    by_name.registrations[0].isid = ANY_ISID;
+    assert_eq!(record.reserve(&a, by_name).unwrap().min_writer, 13, "0.10 must not serve such a disk");
     assert!(matches!(with.reserve(&b, reserved()), Err(RecordError::NotHolder { .. })));
 
     let fenced = Fenced { addr: a.addr.clone(), osd_epoch: 9 };

@@ -18,7 +18,7 @@ A persistent registration normally belongs to the session identifier (ISID) that
 at each login, so its guest loses its key at a failover or a live migration. With this setting, the key belongs to all \
 sessions of the host's name at that portal. Two machines with one name then cannot fence each other.
 
-The setting cannot change while the host has registrations.";
+The setting cannot change while the host has registrations on its disks.";
 
 /// Changes the setting of `host`.
 ///
@@ -76,6 +76,9 @@ pub(crate) fn changed_by_restore(current: Option<&LusMap>, restored: &LusMap) ->
         command!("lus host register-by-name {} {} {}", old.target, old.initiator, state)
     }));
     (!undo.is_empty()).then(|| {
-        format!("the restore changes how hosts register; to undo that: {}", first_few(undo.into_iter()))
+        format!(
+            "the restore turns registration by name on or off for some hosts; to undo that: {}",
+            first_few(undo.into_iter())
+        )
     })
 }
