@@ -37,7 +37,14 @@ impl Tasks {
         let lun = Lun::from_wire(request.lun.to_be_bytes());
         let slot = lun.and_then(|lun| Some((lun, self.luns.get(lun)?)));
         let unit = slot.map(|(_, slot)| slot.unit.clone());
-        info!(name: REPEATING, function = ?request.function, ?lun, lu = unit.as_ref().map(|unit| unit.name.as_str()), "task management");
+        let (function, lu) = (request.function, unit.as_ref().map(|unit| unit.name.as_str()));
+        let initiator = self.nexus.initiator().name.as_str();
+        // Aborts come in floods. A reset affects other hosts, so each one is logged.
+        if function == TmfFunction::AbortTask {
+            info!(name: REPEATING, ?function, ?lun, lu, initiator, "task management");
+        } else {
+            info!(?function, ?lun, lu, initiator, "task management");
+        }
         let (tag, waits) = (request.command_id, Waits::default());
         let response = match (request.function, slot) {
             (TmfFunction::AbortTask, _) => match request.referenced {

@@ -22,8 +22,8 @@ Nor does I/O that hangs in Ceph, but the command then says what a stop would cos
 
 /// What a stop costs while Ceph does not complete a disk's I/O.
 const COST_IN_A_STALL: &str = "a stop now can delay the handover by lus_drain_timeout, and a rolling restart costs each host about \
-    three connections. Linux without 60-lus.rules fails a waiting command at the sixth lost connection, and QEMU can at \
-    the eighth. If you can, repair Ceph first";
+    three connections. A waiting command can fail at the fifth lost connection in Windows and FreeBSD, at the sixth in \
+    Linux without 60-lus.rules, and at the eighth in QEMU. If you can, repair Ceph first";
 
 /// Runs `lus daemon ok-to-stop` for the daemons `ids`. The result depends on the map, on which daemons respond, and on
 /// where hosts are logged in.
