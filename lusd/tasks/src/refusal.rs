@@ -26,7 +26,7 @@ macro_rules! refusals {
 refusals! {
     Aborted, "aborted", TaskAborted, "A reset, a PREEMPT AND ABORT or a loss of access has ended the command";
     Backend, "backend", Busy, "Ceph has reported a temporary error";
-    Blocked, "blocked", Busy, "The disk or the blocks were locked, and the command's forwarder is older than 0.6";
+    Blocked, "blocked", Busy, "The disk or the blocks were locked, and the command's forwarder runs an early build";
     Conflict, "conflict", ReservationConflict, "A reservation excludes the host";
     Late, "late", Busy, "The host may have given the command up, and the disk may have newer data";
     Memory, "memory", Busy, "There is no memory for the write's unsolicited data";
@@ -34,7 +34,7 @@ refusals! {
     Moved, "moved", CheckCondition, "The command cannot follow its disk to another daemon";
     NoAnswer, "no_answer", Busy, "The host has not answered a ping";
     NoOwner, "no_owner", Busy, "The daemon has not set the disk up yet, or a forwarded NVMe command could not be completed";
-    Qos, "qos", TaskSetFull, "A QoS limit has delayed the command, and its forwarder is older than 0.6";
+    Qos, "qos", TaskSetFull, "A QoS limit has delayed the command, and its forwarder runs an early build";
     Remapped, "remapped", Busy, "The host may have sent the command before its LUN was mapped or became writable";
     ReservationQueue, "reservation_queue", Busy, "Ceph has refused to store the reservations, or too many reservation commands wait";
     Unscanned, "unscanned", Busy, "The host's scan of a reused LUN is being recorded";
