@@ -392,7 +392,12 @@ mod tests {
         std::fs::write(&path, "1\n").unwrap();
         drop(file);
         assert!(path.exists(), "a file with another pid is not removed");
-        assert!(PidFile::write(&path).is_ok(), "an unlocked pid file can be replaced");
+        // A child of another test shares the lock between its fork and its exec.
+        let is_replaced = (0..6000).any(|_| {
+            std::thread::sleep(Duration::from_millis(10));
+            PidFile::write(&path).is_ok()
+        });
+        assert!(is_replaced, "an unlocked pid file can be replaced");
     }
 
     #[test]
