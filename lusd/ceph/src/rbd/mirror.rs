@@ -1,0 +1,200 @@
+//! Image mirroring status, as reported by the rbd-mirror daemons of peer sites.
+
+use std::collections::BTreeMap;
+use std::ffi::{CStr, CString, c_char};
+use std::ptr;
+
+use lusd_ceph_sys as sys;
+
+use crate::{Image, Pool, Result, error::check, rados::pool_limit::blocking_in};
+
+/// Number of image statuses requested from librbd at a time.
+const PAGE: usize = 256;
+/// The status description that rbd-mirror reports for an image that is primary at its own site.
+const PRIMARY: &str = "local image is primary";
+/// The status description of a copy that has diverged from the primary.
+const SPLIT_BRAIN: &str = "split-brain";
+/// The field that the description has while rbd-mirror is replaying a journal.
+const IS_REPLAYING_JOURNAL: &str = "entries_behind_primary";
+/// The status description that librbd makes up for a site without a report.
+const NOT_FOUND: &str = "status not found";
+/// The field that rbd-mirror adds to its status description once the copy has a complete mirror snapshot.
+const HAS_COPY: &str = "\"local_snapshot_timestamp\"";
+/// The field that the description has whenever rbd-mirror is replaying snapshots, but not while it starts or stops.
+const IS_REPLAYING: &str = "\"remote_snapshot_timestamp\"";
+
+const NO_STATUS: sys::rbd_mirror_image_global_status_t = sys::rbd_mirror_image_global_status_t {
+    name: ptr::null_mut(),
+    info: sys::rbd_mirror_image_info_t { global_id: ptr::null_mut(), state: 0, primary: false },
+    site_statuses_count: 0,
+    site_statuses: ptr::null_mut(),
+};
+
+/// The last status description of each other site, and whether its rbd-mirror is running.
+#[derive(Clone, Debug, Default)]
+pub struct PeerReports(Vec<(String, bool)>);
+
+impl PeerReports {
+    fn of(status: &sys::rbd_mirror_image_global_status_t) -> Self {
+        Self(remote_sites(status).map(|site| (text(site.description), site.up)).collect())
+    }
+
+    fn running(&self) -> impl Iterator<Item = &str> {
+        self.0.iter().filter(|(_, is_up)| *is_up).map(|(report, _)| report.as_str())
+    }
+
+    /// Whether `peers` sites show a complete copy, of any age, and no running site lacks one.
+    pub fn show_complete_copies(&self, peers: usize) -> bool {
+        self.0.iter().filter(|(report, _)| report.contains(HAS_COPY)).count() >= peers
+            && self.running().all(|report| report.contains(HAS_COPY))
+    }
+
+    /// Whether a running site is making its first copy, or a resync, with snapshot-based mirroring.
+    pub fn show_full_copy(&self) -> bool {
+        self.running().any(|report| report.contains(IS_REPLAYING) && !report.contains(HAS_COPY))
+    }
+
+    /// Whether no site has reported anything.
+    pub fn are_missing(&self) -> bool {
+        self.0.iter().all(|(report, _)| report.is_empty() || report == NOT_FOUND)
+    }
+
+    /// Whether another site has last reported that it copies snapshots from here, rather than that it has its own data.
+    /// `None` if no site has reported either.
+    pub fn show_following(&self) -> Option<bool> {
+        let any = |text: &str| self.0.iter().any(|(report, _)| report.contains(text));
+        if any(IS_REPLAYING) { Some(true) } else { (any(PRIMARY) || any(SPLIT_BRAIN)).then_some(false) }
+    }
+
+    /// Whether other sites have reported on an image with a journal, and none is replaying it or has the primary.
+    pub fn show_stopped_journal(&self) -> bool {
+        let is_primary = self.0.iter().any(|(report, _)| report == PRIMARY);
+        !self.are_missing() && !is_primary && !self.running().any(|it| it.contains(IS_REPLAYING_JOURNAL))
+    }
+
+    /// Whether the image is primary at a running site.
+    pub fn show_primary(&self) -> bool {
+        self.running().any(|report| report == PRIMARY)
+    }
+}
+
+impl Image {
+    /// Takes a mirror snapshot, which makes the peers copy the image's current state.
+    ///
+    /// # Errors
+    /// EINVAL unless the image is the primary of snapshot-based mirroring.
+    pub async fn create_mirror_snapshot(&self) -> Result<()> {
+        self.call("rbd_mirror_image_create_snapshot", |inner| {
+            let mut id = 0;
+            // SAFETY: the handle is live and `id` is a valid out pointer.
+            let rc = unsafe { sys::rbd_mirror_image_create_snapshot(inner.raw(), &mut id) };
+            check("rbd_mirror_image_create_snapshot", inner.name(), rc).map(drop)
+        })
+        .await
+    }
+
+    /// Makes the image the primary. With `force`, this waits until no rbd-mirror has the image open, and may roll it back.
+    ///
+    /// # Errors
+    /// EBUSY without `force`, unless the other site's demotion has arrived; EINVAL if the image is the primary.
+    pub async fn promote(&self, force: bool) -> Result<()> {
+        self.call_with_probes("rbd_mirror_image_promote", move |inner| {
+            // SAFETY: the handle is live.
+            let rc = unsafe { sys::rbd_mirror_image_promote(inner.raw(), force) };
+            check("rbd_mirror_image_promote", inner.name(), rc).map(drop)
+        })
+        .await
+    }
+
+    /// Reads what the other sites have last reported about the image.
+    ///
+    /// # Errors
+    /// Any error from librbd.
+    pub async fn peer_reports(&self) -> Result<PeerReports> {
+        self.call("rbd_mirror_image_get_global_status", |inner| {
+            let mut status = NO_STATUS;
+            // SAFETY: the handle is live, and the size passed is that of `status`.
+            let rc = unsafe {
+                sys::rbd_mirror_image_get_global_status(inner.raw(), &mut status, size_of_val(&status))
+            };
+            check("rbd_mirror_image_get_global_status", inner.name(), rc)?;
+            let sites = PeerReports::of(&status);
+            // SAFETY: librbd filled `status`, and it is freed once.
+            unsafe { sys::rbd_mirror_image_global_status_cleanup(&mut status) };
+            Ok(sites)
+        })
+        .await
+    }
+}
+
+impl Pool {
+    /// Returns the other sites' reports by image ID. Cheap if the pool is not mirrored.
+    ///
+    /// # Errors
+    /// Any error from librbd.
+    pub async fn peer_reports(&self) -> Result<BTreeMap<String, PeerReports>> {
+        let (inner, pool) = (self.inner.clone(), self.name().to_owned());
+        blocking_in(inner.id(), "rbd_mirror_image_global_status_list", move || {
+            let mut mode = sys::RBD_MIRROR_MODE_DISABLED;
+            // SAFETY: the ioctx is live and `mode` is a valid out pointer.
+            check("rbd_mirror_mode_get", &pool, unsafe { sys::rbd_mirror_mode_get(inner.raw(), &mut mode) })?;
+            let (mut found, mut last) =
+                (BTreeMap::new(), (mode != sys::RBD_MIRROR_MODE_DISABLED).then(CString::default));
+            while let Some(before) = last {
+                last = page(inner.raw(), &pool, &before, &mut found)?;
+            }
+            Ok(found)
+        })
+        .await
+    }
+}
+
+/// Adds one page of image statuses after the id `last` to `found`. Returns the id to continue from, or `None` after the last page.
+fn page(
+    io: sys::rados_ioctx_t,
+    pool: &str,
+    last: &CStr,
+    found: &mut BTreeMap<String, PeerReports>,
+) -> Result<Option<CString>> {
+    let mut ids = [ptr::null_mut::<c_char>(); PAGE];
+    let (mut images, mut count) = (vec![NO_STATUS; PAGE], PAGE);
+    // SAFETY: the ioctx is live, the id is NUL-terminated, and both arrays hold `PAGE` entries.
+    let rc = unsafe {
+        sys::rbd_mirror_image_global_status_list(
+            io,
+            last.as_ptr(),
+            PAGE,
+            ids.as_mut_ptr(),
+            images.as_mut_ptr(),
+            &mut count,
+        )
+    };
+    check("rbd_mirror_image_global_status_list", pool, rc)?;
+    let count = count.min(PAGE);
+    found.extend(ids.iter().zip(&images).take(count).map(|(id, image)| (text(*id), PeerReports::of(image))));
+    let next = (count == PAGE).then(|| CString::new(text(ids[PAGE - 1])).unwrap_or_default());
+    // SAFETY: librbd filled these entries, and they are freed once.
+    unsafe { sys::rbd_mirror_image_global_status_list_cleanup(ids.as_mut_ptr(), images.as_mut_ptr(), count) };
+    Ok(next)
+}
+
+/// The other sites' reports in a status that librbd has filled, and that has not been cleaned up.
+fn remote_sites(
+    status: &sys::rbd_mirror_image_global_status_t,
+) -> impl Iterator<Item = &sys::rbd_mirror_image_site_status_t> {
+    let sites = match status.site_statuses_count {
+        0 => &[],
+        // SAFETY: librbd allocated this many site statuses, which are valid until the cleanup.
+        sites => unsafe { std::slice::from_raw_parts(status.site_statuses, sites as usize) },
+    };
+    // The local site has an empty mirror UUID.
+    sites.iter().filter(|site| !text(site.mirror_uuid).is_empty())
+}
+
+fn text(raw: *const c_char) -> String {
+    if raw.is_null() {
+        return String::new();
+    }
+    // SAFETY: a NUL-terminated string from librbd, valid until its list is cleaned up.
+    unsafe { CStr::from_ptr(raw) }.to_string_lossy().into_owned()
+}
