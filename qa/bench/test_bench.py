@@ -23,7 +23,7 @@ HERE = pathlib.Path(__file__).resolve().parent
 sys.path.insert(0, str(HERE.parent / "lib"))
 sys.path.insert(0, str(HERE.parents[1] / "tools" / "lib"))
 import qa  # noqa: E402
-from bench import figures, idle, load, measurement, native, perf, plot, probe, report, rows, sides, spdk  # noqa: E402
+from bench import figures, idle, interval, load, measurement, native, perf, plot, probe, report, rows, sides, spdk  # noqa: E402
 from bench.rows import Row  # noqa: E402
 
 
@@ -49,8 +49,13 @@ class Rows(unittest.TestCase):
         wanted += [f"{b}-256k-{op}-qd8" for b in ("null", "ram", "rbd") for op in ("read", "write")] + ["null-4k-randread-qd16-s4", "rbd-4k-randrw-qd32"]
         wanted += ["rbd-4k-randrw-qd32-r1000", "rbd-4k-randrw-qd32-p50", "rbd-4k-randrw-qd32-p80", "rbd-clone-4k-randread-qd32", "rbd-ec-4k-randread-qd32", "rbd-ec-256k-read-qd8"]
         wanted += ["rbd-ec-opt-4k-randread-qd32", "rbd-4k-randrw-qd16", "rbd-4k-randwrite-qd1-busy", *(f"rbd-{kib}k-write-qd128" for kib in (512, 1024, 4096))]
+        wanted += ["rbd-64k-write-qd8", "rbd-4k-write-qd32", "rbd-256k-write-qd8-i100", "rbd-ec-256k-write-qd8", "rbd-ec-64k-write-qd8", "rbd-ec-4k-write-qd32"]
         self.assertEqual(sorted(names), sorted(wanted))
-        self.assertEqual(len(names), 32)
+        self.assertEqual(len(names), 38)
+
+    def test_only_small_random_rows_have_small_objects(self):
+        names = ("rbd-4k-randwrite-qd32", "rbd-4k-write-qd32", "rbd-ec-64k-write-qd8", "rbd-256k-randread-qd8")
+        self.assertEqual([Row.parse(name).object_size >> 10 for name in names], [128, 4096, 4096, 4096])
 
     def test_every_name_comes_back(self):
         for row in rows.ROWS:
@@ -64,7 +69,7 @@ class Rows(unittest.TestCase):
                 Row.parse(name)
 
     def test_globs_keep_the_tables_order_and_name_each_row_once(self):
-        chosen = rows.choose(["rbd-*-qd8", "null-4k-randread-qd32", "rbd-256k-*"])
+        chosen = rows.choose(["rbd-*-read-qd8", "null-4k-randread-qd32", "rbd-256k-*8"])
         self.assertEqual([row.name for row in chosen], ["null-4k-randread-qd32", "rbd-256k-read-qd8", "rbd-256k-write-qd8", "rbd-ec-256k-read-qd8"])
         self.assertEqual(rows.choose([]), list(rows.ROWS))
 
@@ -94,7 +99,36 @@ class Figures(unittest.TestCase):
         # The machine is four times as fast in the second round: only ratios within a round mean something.
         a, b = ([measured(iops) for iops in values] for values in ((100, 800, 150), (200, 800, 100)))
         pair = figures.ratios({"a": a, "b": b})["a/b"]
-        self.assertEqual(pair["ratio"], {"median": 1.0, "rounds": [0.5, 1.0, 1.5]})
+        self.assertEqual(pair["ratio"], {"median": 1.0, "rounds": [0.5, 1.0, 1.5], "interval": [0.5, 1.5], "confidence": 0.75, "level": True})
+
+    def test_intervals_are_those_of_the_sign_test(self):
+        for count, wanted in ((1, (1, 1, 0)), (5, (1, 5, 0.9375)), (7, (1, 7, 0.9844)), (8, (2, 7, 0.9297)), (11, (3, 9, 0.9346)), (13, (4, 10, 0.9077)), (15, (4, 12, 0.9648))):
+            low, high, confidence = interval.of_median(range(count, 0, -1))
+            self.assertEqual((low, high, round(confidence, 4)), wanted)
+
+    def test_one_low_round_makes_a_ratio_level_only_among_few(self):
+        self.assertEqual([figures.ratio([0.9, *[1.2] * more])["level"] for more in (6, 7)], [True, False])
+
+    def test_precision_needs_five_rounds_and_only_the_ratios_of_lusd(self):
+        def precise(**iops):
+            return figures.is_precise({name: [measured(value) for value in values] for name, values in iops.items()}, 10)
+
+        self.assertFalse(precise(lusd=[100] * 4, tgt=[100] * 4))
+        self.assertFalse(precise(lusd=[100] * 4 + [111], tgt=[100] * 5))
+        wide = {"tgt": [100] * 4 + [108], "librbd": [100] * 4 + [93]}
+        self.assertEqual((precise(lusd=[100] * 5, **wide), precise(**wide)), (True, False))
+
+    def test_a_goal_with_a_delay_is_judged_only_at_that_delay(self):
+        results = {"rbd-256k-write-qd8": {"pairs": figures.ratios({"lusd": [measured(120)], "tgt": [measured(100)]})}}
+        for delay_ms, wanted in ((None, {"1.15 at +0 ms": True}), (4.0, {"1.35 at +4 ms": False}), (1.0, {})):
+            judged = figures.judge(results, delay_ms=delay_ms)
+            self.assertEqual({item["goal"].partition(">= ")[2]: item["met"] for item in judged if " at " in item["goal"] and item["value"]}, wanted)
+
+    def test_the_last_release_is_judged_in_either_order_of_the_sides(self):
+        both = [("lusd+old", [measured(100)]), ("lusd", [measured(80)])]
+        for by_side in (dict(both), dict(reversed(both))):
+            judged = [item for item in figures.judge({"r": {"pairs": figures.ratios(by_side)}}) if item["value"]]
+            self.assertEqual(judged, [{"goal": "ratio r lusd/lusd+old >= 0.95", "value": 0.8, "met": False}])
 
     def test_cpu_is_compared_by_operation(self):
         pair = figures.ratios({"a": [measured(cpu=2.0)], "b": [measured(cpu=8.0)]})["a/b"]
@@ -149,7 +183,8 @@ class Figures(unittest.TestCase):
 
     def test_every_goal_is_judged_in_a_full_run(self):
         results = {row.name: {"pairs": figures.ratios({name: [measured(write_p99_us=1.0) | {"large_mb_per_s": 1.0}] for name in sides.of_row(row, sides.SIDES)})} for row in rows.ROWS}
-        self.assertEqual([item["goal"] for item in figures.judge(results, {"rbd": {"lusd": 1.0}}) if item["met"] is None], [])
+        left = [{item["goal"] for item in figures.judge(results, {"rbd": {"lusd": 1.0}}, delay_ms=delay_ms) if item["met"] is None} for delay_ms in (None, 4)]
+        self.assertEqual(left[0] & left[1], set())
 
 
 class Report(unittest.TestCase):
@@ -160,7 +195,7 @@ class Report(unittest.TestCase):
         self.rows = {"null-4k-randread-qd32": report.row_result(both, [["lusd", "tgt"], ["tgt", "lusd"], ["lusd", "tgt"]])}
 
     def test_lines(self):
-        wanted = {"ratio": "2.00 [1.00..3.00]", "cpu": "0.50 [0.25..0.50]", "p99": "1.00 [1.00..1.00]"}
+        wanted = {"ratio": "2.00 [1.00..3.00] 75% [1.00..3.00] level", "cpu": "0.50 [0.25..0.50] 75% [0.25..0.50]", "p99": "1.00 [1.00..1.00] 75% [1.00..1.00] level"}
         self.assertEqual(report.ratio_lines(self.rows).splitlines(), [f"{word} null-4k-randread-qd32 lusd/tgt {text}" for word, text in wanted.items()])
 
     def test_the_comparison_has_the_ratios_of_the_sides_that_ran(self):
@@ -168,6 +203,7 @@ class Report(unittest.TestCase):
         lines = report.comparison({"r": report.row_result(by_side, [list(by_side)])}).splitlines()
         self.assertEqual(lines[0].split(), "row lusd IOPS CPU us p99 us native % CPU/lusd-librbd IOPS/lusd-librbd IOPS/librbd p99/lusd-librbd".split())
         self.assertEqual(lines[1].split(), ["r", "300", "20.0", "500", "99.5", "0.40", "1.50", "1.20", "0.50"])
+        self.assertIn("level 2.00", report.comparison(self.rows))
         self.assertEqual(report.comparison({"r": report.row_result({"tgt": [measured()]}, [["tgt"]])}), "")
 
     def test_goal_lines(self):
@@ -198,7 +234,7 @@ class Report(unittest.TestCase):
             self.assertEqual([path.name for path in paths], ["iops.svg", "cpu.svg"])
             text = paths[0].read_text()
         self.assertIn("null-4k-randread-qd32", text)
-        self.assertIn("2.00", text)
+        self.assertIn("level 2.00", text)
         self.assertNotIn("<script xlink", text)
 
 
@@ -218,7 +254,18 @@ class CommandLine(unittest.TestCase):
         for words, wanted in (((), (5, 5)), (("--quick",), (3, 3)), (("--quick", "--rounds", "7"), (7, 3)), (("--runtime", "1"), (5, 1))):
             options = self.program.parse(words)
             self.assertEqual((options.rounds, options.runtime), wanted)
-        self.assertEqual(options.sides, ["lusd", "lusd-librbd", "tgt", "librbd"])
+        self.assertEqual(options.sides, ["lusd", "lusd-librbd", "tgt", "tgt-best", "librbd"])
+
+    def test_rounds_are_added_until_the_precision_or_the_maximum(self):
+        def rounds(*words):
+            iops = iter([150, *[100] * 99])
+            with unittest.mock.patch.object(self.program, "measure", lambda row, side, *_, **__: measured(next(iops) if side.name == "lusd" else 100)):
+                with contextlib.redirect_stdout(io.StringIO()):
+                    made = [sides.Side("lusd"), sides.Side("tgt")]
+                    return len(self.program.rounds_of(rows.ROWS[0], made, None, lambda *_: [], self.program.parse(words), report.Progress(10))["order"])
+
+        self.assertEqual([rounds(), rounds("--precision", "10"), rounds("--precision", "10", "--max-rounds", "6"), rounds("--precision", "60")], [5, 8, 6, 5])
+        self.assertIn("needs --precision", self.refused("--max-rounds", "9"))
 
     def test_the_sides_that_perf_records(self):
         for words, wanted in (((), []), (("--perf",), ["lusd", "tgt"]), (("--perf", "lusd"), ["lusd"])):
@@ -257,6 +304,28 @@ class CommandLine(unittest.TestCase):
         self.assertTrue(needs("--only", "null-*"))
         self.assertFalse(needs("--only", "null-*", "--sides", "tgt,tgt-2"))
         self.assertTrue(needs("--only", "rbd-*", "--sides", "tgt,tgt-2"))
+
+
+class Rivals(unittest.TestCase):
+    """tgt is configured for each row."""
+
+    def test_tgt_restarts_only_for_other_settings(self):
+        tgt, started = unittest.mock.Mock(flags=[]), []
+        tgt.start = lambda: started.append(tgt.flags)
+        side = sides.TgtSide("tgt", tgt, 1, lambda row: row.writes)
+        with unittest.mock.patch.object(qa, "run"), unittest.mock.patch.object(qa, "client"):
+            for name in ("randread-qd1", "randread-qd32", "read-qd32", "write-qd32", "read-qd16-s4", "read-qd8"):
+                side.configure(Row.parse(f"rbd-4k-{name}"))
+        self.assertEqual(started, [["--nr_iothreads=32"], ["--nr_iothreads=32"], ["--nr_iothreads=64"], []])
+
+    def test_the_best_scheduler_merges_only_small_sequential_writes(self):
+        names = ("rbd-4k-write-qd32", "rbd-4k-randwrite-qd32", "rbd-64k-write-qd8")
+        self.assertEqual([sides.best_scheduler(Row.parse(name)).get("rbd_io_scheduler") for name in names], [None, "none", "none"])
+
+    def test_sides_of_the_special_rows(self):
+        names = ["lusd", "lusd-nvme", "tgt-best", "librbd"]
+        self.assertEqual(sides.of_row(Row.parse("rbd-256k-write-qd8-i100"), names), ["lusd", "tgt-best"])
+        self.assertEqual(sides.of_row(Row.parse("rbd-256k-read-qd8"), names), ["lusd", "lusd-nvme", "librbd"])
 
 
 class FakeLoad:

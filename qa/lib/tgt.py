@@ -18,6 +18,7 @@ class Tgt:
         self.home = tempfile.TemporaryDirectory(prefix="qa-tgt-")
         self.env = {**os.environ, "TGT_IPC_SOCKET": f"{self.home.name}/socket"}
         self.units = []
+        self.flags = []  # further ones for tgtd
         self.child = None
 
     @property
@@ -36,7 +37,7 @@ class Tgt:
         """Starts it with all its LUNs."""
         with open(self.folder / "tgtd.log", "ab") as log:
             # It ignores SIGTERM while it has targets.
-            self.child = qa.spawn(["tgtd", "-f", "--iscsi", f"portal={self.portal}"], patience=0, stdout=log, stderr=log, env=self.env)
+            self.child = qa.spawn(["tgtd", "-f", "--iscsi", f"portal={self.portal}", *self.flags], patience=0, stdout=log, stderr=log, env=self.env)
         qa.await_true("tgtd answers", lambda: qa.port_answers(self.portal), 10)
         self._admin("--mode", "target", "--op", "new", "--tid", "1", "-T", self.iqn)
         # As shipped it refuses digests; with this it takes what the initiator prefers.

@@ -2,28 +2,35 @@
 
 import html
 import pathlib
+import re
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 PAGE = ROOT / "doc/performance.md"
 CHART = ROOT / "doc/images/benchmark.svg"
 
-# The start of a column's heading, the title of its panel, and whether a higher ratio is better.
+# The first word of a column's heading, the title of its panel, and whether a higher ratio is better.
 PANELS = (("IOPS/tgt", "IOPS", True), ("CPU/tgt", "CPU time", False), ("p99/tgt", "p99 latency", False))
-BLUE, ORANGE = "#1f5fa8", "#d97706"
+BLUE, ORANGE, GREY = "#1f5fa8", "#d97706", "#9ca3af"
 # Sizes in pixels.
 WIDTH, LEFT, TOP, PANEL_WIDTH, BAR_WIDTH_MAX, ROW_HEIGHT = 800, 280, 50, 180, 130, 24
 
 
 def ratio(cell: str) -> float:
     """The median in a cell. Of separate latencies for reads and writes, the higher one."""
-    return max(map(float, cell.partition("[")[0].split(",")))
+    return max(map(float, cell.replace("level", "").partition("[")[0].split(",")))
+
+
+def is_level(cell: str) -> bool:
+    """Whether a cell says so, or its last range includes 1."""
+    ranges = re.findall(r"\[([\d.]+)\.\.([\d.]+)\]", cell)
+    return "level" in cell or any(float(low) <= 1 <= float(high) for low, high in ranges[-1:])
 
 
 def draw(page: str) -> str:
     """The chart as SVG. All panels have the same scale."""
     table = next(part for part in page.split("\n\n") if f"| {PANELS[0][0]} " in part)
     headings, _, *rows = ([cell.strip() for cell in line.split("|")[1:-1]] for line in table.splitlines())
-    columns = [next(at for at, heading in enumerate(headings) if heading.startswith(name)) for name, *_ in PANELS]
+    columns = [next(at for at, heading in enumerate(headings) if heading.partition(" ")[0] == name) for name, *_ in PANELS]
     scale = BAR_WIDTH_MAX / max(ratio(row[column]) for row in rows for column in columns)
     bottom = TOP + len(rows) * ROW_HEIGHT
     parts = [_text(10, TOP + at * ROW_HEIGHT + 13, row[0]) for at, row in enumerate(rows)]
@@ -32,11 +39,12 @@ def draw(page: str) -> str:
         parts += [_text(x, 20, title), _text(x, 37, f"({'higher' if higher_is_better else 'lower'} is better)")]
         for at, row in enumerate(rows):
             value, y = ratio(row[columns[panel]]), TOP + at * ROW_HEIGHT
-            colour = ORANGE if (value < 1 if higher_is_better else value > 1) else BLUE
+            level = is_level(row[columns[panel]])
+            colour = GREY if level else ORANGE if (value < 1 if higher_is_better else value > 1) else BLUE
             parts.append(f'<rect x="{x}" y="{y}" width="{value * scale:.0f}" height="16" fill="{colour}"/>')
-            parts.append(_text(x - 32, y + 13, f"{value:.2f}"))
+            parts.append(_text(x - 32, y + 13, "level" if level else f"{value:.2f}"))
         parts.append(f'<path d="M{x + scale:.0f} {TOP - 5}V{bottom}" stroke="#000"/>')
-    legend = "lusd relative to tgt (the line). Orange: lusd is behind. Mixed loads show the worse p99 of reads and writes."
+    legend = "lusd relative to tgt (the line). Orange: behind. Grey: the range includes 1. Mixed loads show the worse p99 of reads and writes."
     height = bottom + 35
     opening = (
         f'<svg xmlns="http://www.w3.org/2000/svg" width="{WIDTH}" height="{height}" viewBox="0 0 {WIDTH} {height}"'

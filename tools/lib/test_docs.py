@@ -167,6 +167,10 @@ class ChartTest(unittest.TestCase):
     def test_a_bar_is_the_worse_median_without_its_range(self):
         self.assertEqual([benchmark_chart.ratio(cell) for cell in ("0.97 [0.91..1.05]", "1.38, 1.44")], [0.97, 1.44])
 
+    def test_a_ratio_is_level_if_its_last_range_includes_1(self):
+        cells = ("0.97 [0.91..1.05]", "1.01 [1.00..1.11]", "level 1.02", "1.19 [1.18..1.20]", "1.15 [0.98..1.30] 93% [1.08..1.21]", "0.96")
+        self.assertEqual([benchmark_chart.is_level(cell) for cell in cells], [True, True, True, False, False, False])
+
 
 class ExitCodesTest(unittest.TestCase):
     def test_each_errno_that_lus_chooses_has_a_row(self):

@@ -4,6 +4,8 @@ import dataclasses
 import itertools
 import statistics
 
+from bench import interval
+
 # What one measurement has, with the figure's unit in its name. None where a side has no such thing (OSDs without Ceph).
 METRICS = ("iops", "mb_per_s", "p50_us", "p99_us", "write_p99_us", "cpu_us", "fio_cpu_us", "osd_cpu_us", "iops_per_core", "steal_percent", "other_percent")
 METRICS += ("native_percent", "busy_percent")  # lusd's share of native reads; the share of the time in which SPDK's polls found work
@@ -22,16 +24,20 @@ class Goal:
     pair: str
     most: bool
     bound: float
+    delay_ms: float | None = None  # judged only in a run with this --delay; 0 for a run without one
 
     def met(self, value):
         """Whether a ratio meets it."""
         return value <= self.bound if self.most else value >= self.bound
 
     def __str__(self):
-        return f"{self.what} {self.row} {self.pair} {'<=' if self.most else '>='} {self.bound}"
+        delay = "" if self.delay_ms is None else f" at +{self.delay_ms:g} ms"
+        return f"{self.what} {self.row} {self.pair} {'<=' if self.most else '>='} {self.bound}{delay}"
 
 
 CONTROLLER_KIB_MAX = 256
+# With the last release as `--variant old`, each row must keep this share of its throughput. The bound leaves 5 % for noise.
+OLD_SIDE, OLD_SHARE_MIN = "lusd+old", 0.95
 _NVME_ROWS = ("4k-randread-qd32", "256k-read-qd8", "4k-randwrite-qd32")
 GOALS = (
     Goal("null-4k-randread-qd32", "cpu", "lusd/tgt", True, 0.5),
@@ -54,6 +60,11 @@ GOALS = (
     Goal("rbd-4k-randwrite-qd1-busy", "ratio", "lusd/tgt", False, 1.5),
     Goal("rbd-4k-randwrite-qd1-busy", "large", "lusd/tgt", False, 0.85),
     Goal("rbd-256k-write-qd8", "ratio", "lusd/tgt", False, 1.05),
+    Goal("rbd-256k-write-qd8", "ratio", "lusd/tgt", False, 1.15, delay_ms=0),
+    Goal("rbd-256k-write-qd8", "ratio", "lusd/tgt", False, 1.35, delay_ms=4),
+    Goal("rbd-256k-write-qd8", "ratio", "lusd/librbd", False, 1.2, delay_ms=4),
+    Goal("rbd-64k-write-qd8", "ratio", "lusd/tgt", False, 1.55, delay_ms=4),
+    Goal("rbd-64k-write-qd8", "ratio", "lusd/librbd", False, 1.4, delay_ms=4),
     Goal("rbd-256k-write-qd8", "p99", "lusd/tgt", True, 1.0),
     Goal("rbd-4k-randwrite-qd1", "ratio", "lusd/tgt", False, 1.1),
     Goal("rbd-4k-randwrite-qd1", "cpu", "lusd/tgt", True, 0.85),
@@ -100,18 +111,38 @@ def ratios(by_side):
         for word, metric in COMPARED.items():
             if by_side[new][0].get(metric) is None:
                 continue
-            rounds = [mine[metric] / theirs[metric] for mine, theirs in both]
-            pair[word] = {"median": statistics.median(rounds), "rounds": rounds}
+            pair[word] = ratio([mine[metric] / theirs[metric] for mine, theirs in both])
     return result
 
 
-def judge(rows, idle=None, controller_kib: float | None = None):
+def ratio(rounds):
+    """Of the rounds' ratios: their median, its confidence interval, and whether that includes 1."""
+    found = interval.of_median(rounds)
+    return {"median": statistics.median(rounds), "rounds": rounds, "interval": [found.low, found.high], "confidence": found.confidence, "level": found.is_level}
+
+
+def ratio_of(row, word, pair):
+    """The ratio `A/B` of a row as in results.json, in whichever order its sides ran; None if it was not measured."""
+    pairs = row.get("pairs", {})
+    if found := pairs.get("/".join(reversed(pair.split("/"))), {}).get(word):
+        return ratio([1 / value for value in found["rounds"]])
+    return pairs.get(pair, {}).get(word)
+
+
+def is_precise(by_side, percent):
+    """Whether the intervals of the IOPS ratios are at most `percent` wide: those of lusd, or all if it is no side. `by_side` as for `ratios`."""
+    pairs = [both for pair, both in ratios(by_side).items() if "lusd" in pair.split("/") or "lusd" not in by_side]
+    return all(interval.is_narrow(both["ratio"]["rounds"], percent) for both in pairs)
+
+
+def judge(rows, idle=None, controller_kib: float | None = None, delay_ms: float | None = None):
     """Every goal with what was measured: `{"goal", "value", "met"}`; value and met are None where a side or the row was not measured.
     `idle`: backend -> side -> CPU at rest, in percent of one core."""
     result = []
-    for goal in GOALS:
-        pair = rows.get(goal.row, {}).get("pairs", {}).get(goal.pair)
-        value = pair[goal.what]["median"] if pair else None
+    kept = [Goal(name, word, f"lusd/{OLD_SIDE}", False, OLD_SHARE_MIN) for name in rows for word in ("ratio", "large")]
+    for goal in (*GOALS, *(goal for goal in kept if ratio_of(rows[goal.row], goal.what, goal.pair))):
+        found = ratio_of(rows.get(goal.row, {}), goal.what, goal.pair) if goal.delay_ms in (None, delay_ms or 0) else None
+        value = found["median"] if found else None
         result.append({"goal": str(goal), "value": value, "met": None if value is None else goal.met(value)})
     if controller_kib is not None:
         result.append({"goal": f"idle NVMe controller < {CONTROLLER_KIB_MAX} KiB", "value": controller_kib, "met": controller_kib < CONTROLLER_KIB_MAX})

@@ -1,7 +1,10 @@
-"""The CPU that a target uses at rest, with one session that is logged in and only answers pings."""
+"""Sessions that are logged in and only answer pings: the CPU that a target uses with one, and many beside a measurement."""
 
+import contextlib
+import pathlib
 import select
 import subprocess
+from collections.abc import Iterator
 
 import qa
 from bench import probe
@@ -9,6 +12,29 @@ from bench.sides import Side
 
 _INITIATOR = f"{qa.IQN}:bench-idle"
 _LOGIN_S = 60
+
+
+@contextlib.contextmanager
+def sessions(lus_load: pathlib.Path, side: Side, count: int) -> Iterator[None]:
+    """That many hosts are logged in during the block. Each has its own name."""
+    words = ["--iodepth=0", f"--sessions={count}", "--runtime=3600", f"--initiator={_INITIATOR}-%"]
+
+    def await_connections(wanted: int, child: subprocess.Popen[bytes] | None = None) -> None:
+        def are_there() -> bool:
+            qa.require(child is None or child.poll() is None, f"{side.name}: the idle sessions were lost")
+            return bool(probe.connections(side.pid, side.portal) == wanted)
+
+        qa.await_true(f"{side.name} has {wanted} connections", are_there, _LOGIN_S)
+
+    # An earlier session that ended later would leave its large first burst to the measured one.
+    await_connections(0)
+    child = qa.spawn([lus_load, side.url, *words], stdout=subprocess.DEVNULL)
+    try:
+        await_connections(count, child)
+        yield
+    finally:
+        qa.end(child)
+    await_connections(0)
 
 
 def measure(side: Side, seconds: float) -> float:

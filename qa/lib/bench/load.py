@@ -30,8 +30,9 @@ class Outcome:
 class Fio:
     """fio, with its libiscsi engine on a LUN, with its rbd engine on an image."""
 
-    def __init__(self, folder):
+    def __init__(self, folder, lus_load=None):
         self.binary = qa.fio_binary()
+        self._lus_load = lus_load
         self.folder = folder
         self._start_cpu = {}
 
@@ -40,7 +41,16 @@ class Fio:
         0.2 s, which are then taken off what its I/O cost."""
         key = (side.name, row.sessions)
         if key not in self._start_cpu:
-            self._start_cpu[key] = self._fio([*_words(row, side), "--number_ios=1"], side.env, PATIENCE_S)[1]
+            self._start_cpu[key] = self.probe(row, side)
+
+    def probe(self, row, side):
+        """Logs in and sends a single request; the processor time of that."""
+        return self._fio([*_words(row, side), "--number_ios=1"], side.env, PATIENCE_S)[1]
+
+    def lus_load(self):
+        """The path of lus-load, which holds idle sessions."""
+        self._lus_load = self._lus_load or lus_load_binary()
+        return self._lus_load
 
     def run(self, row, side, runtime, watch):
         """Runs a row on a side for `runtime` seconds; `watch(pid)` is called once in the middle of it. qa.Failed where an I/O failed."""
@@ -107,7 +117,15 @@ class LusLoad:
         if side.image:
             self.fio.prepare(row, side)
         else:
-            self._load([*_lus_load_words(row), side.url, *side.load_options, "--runtime=60", "--number-ios=1"], PATIENCE_S)
+            self.probe(row, side)
+
+    def probe(self, row, side):
+        """As `Fio.probe`."""
+        self._load([*_lus_load_words(row), side.url, *side.load_options, "--runtime=60", "--number-ios=1"], PATIENCE_S)
+
+    def lus_load(self):
+        """As `Fio.lus_load`."""
+        return self.binary
 
     def run(self, row, side, runtime, watch):
         """As `Fio.run`."""

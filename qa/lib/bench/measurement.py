@@ -6,7 +6,7 @@ import time
 import qa
 from relay import Switch
 
-from bench import neighbour, nvme, probe, syscalls, threads
+from bench import idle, neighbour, nvme, probe, syscalls, threads
 from bench.rows import RBD_BACKENDS, ROWS
 from bench.sides import Side
 
@@ -14,6 +14,7 @@ from bench.sides import Side
 DEPTH_SHARE_MIN = 0.5
 RATE_SHARE_MIN = 0.8  # of a fixed rate; a side that achieves less is overloaded
 _PATIENCE_S = 10
+_FIRST_BURST_DEFAULT = 64 << 10  # RFC 7143 13.14
 _POLL_SAMPLE_S = 0.2
 # What a login settles that a figure depends on. Sides must agree on the first two; where they differ in others it is said.
 _DIGESTS = ("HeaderDigest", "DataDigest")
@@ -28,11 +29,7 @@ def agreed(made, load):
         if not side.portal or side.nvme_host:
             continue
         side.resume()
-        with Switch(side.portal) as relay:
-            load.prepare(ROWS[0], Side(f"{side.name} through a relay", side.pid, side.url.replace(side.portal, relay.portal)))
-            result[side.name] = {key: relay.agreed(key) for key in _LOGIN}
-            # Ends the relay's accept(). Otherwise a SIGCHLD from pausing SPDK can restart it on the next relay's socket, which reuses the descriptor.
-            relay.cut()
+        result[side.name] = _login(side, load)
         side.pause()
     for key in _LOGIN:
         values = {name: login[key] for name, login in result.items()}
@@ -42,11 +39,25 @@ def agreed(made, load):
     return result
 
 
+def _login(side, load):
+    """What the side answers to one more login of the load."""
+    with Switch(side.portal) as relay:
+        load.probe(ROWS[0], Side(f"{side.name} through a relay", side.pid, side.url.replace(side.portal, relay.portal)))
+        # Ends the relay's accept(). Otherwise a SIGCHLD from pausing SPDK can restart it on the next relay's socket, which reuses the descriptor.
+        relay.cut()
+        return {key: relay.agreed(key) for key in _LOGIN}
+
+
 def measure(row, side, load, runtime, osds, watch=None, counts_syscalls: bool = False):
     """Runs `row` on `side`; its figures, one value each (figures.METRICS, and what explains them). `osds`: pids of the OSDs. qa.Failed if it is not what the row says."""
+    side.configure(row)
     side.resume()
     try:
-        return _measure(row, side, load, runtime, osds, watch, counts_syscalls)
+        if not row.idle:
+            return _measure(row, side, load, runtime, osds, watch, counts_syscalls)
+        with idle.sessions(load.lus_load(), side, row.idle):
+            first_burst = int(_login(side, load)["FirstBurstLength"] or _FIRST_BURST_DEFAULT)
+            return {**_measure(row, side, load, runtime, osds, watch, counts_syscalls), "first_burst_bytes": first_burst}
     finally:
         side.pause()
 
@@ -65,7 +76,7 @@ def _measure(row, side, load, runtime, osds, watch, counts_syscalls):
     if row.backend in RBD_BACKENDS:
         side.warm_up()
     if side.portal:
-        gone = lambda: probe.connections(side.pid, side.portal) == 0  # noqa: E731
+        gone = lambda: probe.connections(side.pid, side.portal) == row.idle  # noqa: E731
         qa.await_true(f"{side.name} has no connection left of the load before", gone, _PATIENCE_S)
     poll_rate = probe.cpu_rate(side.pid, _POLL_SAMPLE_S) if side.polls else 0.0
     counters = side.counters()
@@ -80,7 +91,7 @@ def _measure(row, side, load, runtime, osds, watch, counts_syscalls):
     qa.require(all(job["total_ios"] > 0 for job in jobs), f"{row.name} on {side.name}: no request ended")
     ios, iops, bytes_per_s = (sum(job[key] for job in jobs) for key in ("total_ios", "iops", "bw_bytes"))
     latency, runtime_s = jobs[0]["lat_ns"], jobs[0]["runtime"] / 1e3  # a mixed row shows the latency of its reads
-    sessions = (row.sessions + row.busy) * (nvme.CONNECTIONS if side.nvme_host else 1) if side.portal else 0
+    sessions = (row.sessions + row.busy + row.idle) * (nvme.CONNECTIONS if side.nvme_host else 1) if side.portal else 0
     qa.require(seen["connections"] == sessions, f"{row.name} on {side.name}: {seen['connections']} connections at {side.portal}, not {sessions}")
     depth = sum(job["iops"] * job["lat_ns"]["mean"] for job in jobs) / 1e9
     wanted = row.depth * row.sessions

@@ -29,8 +29,14 @@ def draw(folder, rows):
         )
         chart.x_labels = names
         for pair in pairs:
-            chart.add(pair, [rows[name]["pairs"].get(pair, {}).get(word, {}).get("median") for name in names])
+            chart.add(pair, [_bar(rows[name]["pairs"].get(pair, {}).get(word)) for name in names])
         path = folder / file
         path.write_bytes(chart.render())
         paths.append(path)
     return paths
+
+
+def _bar(ratio):
+    if ratio and ratio["level"]:
+        return {"value": ratio["median"], "formatter": lambda value: f"level {value:.2f}"}
+    return ratio and ratio["median"]

@@ -101,8 +101,8 @@ def _compared(row):
         return f"{found['median']:,.{digits}f}" if found else "-"
 
     def ratio(word, side):
-        pair = row["pairs"].get(f"lusd/{side}")
-        return f"{pair[word]['median']:.2f}" if pair and word in pair else "-"
+        found = figures.ratio_of(row, word, f"lusd/{side}")
+        return f"{'level ' if found['level'] else ''}{found['median']:.2f}" if found else "-"
 
     return {
         "lusd IOPS": median("lusd", "iops", 0),
@@ -110,7 +110,7 @@ def _compared(row):
         "p99 us": median("lusd", "p99_us", 0),
         "native %": median("lusd", "native_percent", 1),
         **{f"CPU/{side}": ratio("cpu", side) for side in ("lusd-librbd", "spdk")},
-        **{f"IOPS/{side}": ratio("ratio", side) for side in ("lusd-librbd", "librbd", "tgt", "spdk")},
+        **{f"IOPS/{side}": ratio("ratio", side) for side in (figures.OLD_SIDE, "lusd-librbd", "librbd", "tgt", "tgt-best", "spdk")},
         **{f"p99/{side}": ratio("p99", side) for side in ("lusd-librbd", "tgt", "spdk")},
         "write p99/tgt": ratio("write-p99", "tgt"),
     }
@@ -130,13 +130,27 @@ def noise_line(rows):
 
 
 def ratio_lines(rows):
-    """`ratio ROW A/B 1.31 [1.20..1.35]`, the median and the range of the rounds, and the same with `cpu`, `p99` and `write-p99`, for every row and pair of sides; also for scripts."""
-    found = [(word, row, pair, _with_range(ratio)) for row, data in rows.items() for pair, both in data["pairs"].items() for word, ratio in both.items()]
+    """`ratio ROW A/B 1.31 [1.20..1.35] 93% [1.24..1.33]`: the median, the range of the rounds, and the median's confidence interval, followed by `level` if that
+    includes 1. The same with `cpu`, `p99` and `write-p99`, for every row and pair of sides; also for scripts."""
+    found = [(word, row, pair, with_range(ratio)) for row, data in rows.items() for pair, both in data["pairs"].items() for word, ratio in both.items()]
     return "\n".join(f"{word} {row} {pair} {text}" for word, row, pair, text in sorted(found, key=lambda item: list(figures.COMPARED).index(item[0])))
 
 
-def _with_range(ratio):
-    return f"{ratio['median']:.2f} [{min(ratio['rounds']):.2f}..{max(ratio['rounds']):.2f}]"
+def with_range(ratio):
+    """A result of `figures.ratio` as text."""
+    low, high = ratio["interval"]
+    rounds = f"[{min(ratio['rounds']):.2f}..{max(ratio['rounds']):.2f}]"
+    return f"{ratio['median']:.2f} {rounds} {int(ratio['confidence'] * 100)}% [{low:.2f}..{high:.2f}]{' level' if ratio['level'] else ''}"
+
+
+def first_burst_lines(rows):
+    """`first-burst ROW SIDE 8 KiB` for each side of the rows with idle sessions: what a login beside them was granted."""
+    lines = []
+    for name, row in rows.items():
+        for side, data in row["sides"].items():
+            if sizes := sorted({measured["first_burst_bytes"] >> 10 for measured in data["rounds"] if "first_burst_bytes" in measured}):
+                lines.append(f"first-burst {name} {side} {', '.join(map(str, sizes))} KiB")
+    return "\n".join(lines)
 
 
 def goal_lines(judged):
@@ -159,7 +173,8 @@ def row_result(sides, order):
 
 def write(path, about, rows, complete):
     """Writes results.json; `complete` is false until the last row is in it."""
-    text = json.dumps({"schema": SCHEMA, "complete": complete, **about, "rows": rows, "targets": figures.judge(rows, about.get("idle"), about.get("controller_kib"))}, indent=1)
+    judged = figures.judge(rows, about.get("idle"), about.get("controller_kib"), about.get("settings", {}).get("delay"))
+    text = json.dumps({"schema": SCHEMA, "complete": complete, **about, "rows": rows, "targets": judged}, indent=1)
     fresh = path.with_suffix(".new")
     fresh.write_text(text + "\n")
     fresh.rename(path)

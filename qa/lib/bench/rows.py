@@ -1,4 +1,4 @@
-"""The bench's rows: `<backend>-<block>-<op>-qd<depth>[-s<sessions>][-r<IOPS>|-p<percent>][-busy]`."""
+"""The bench's rows: `<backend>-<block>-<op>-qd<depth>[-s<sessions>][-r<IOPS>|-p<percent>][-i<idle sessions>][-busy]`."""
 
 import dataclasses
 import fnmatch
@@ -12,14 +12,16 @@ OPS = ("randread", "randwrite", "randrw", "read", "write")
 MIXED_READ_PERCENT = 70  # of a randrw row
 DEPTH_MAX = 128  # commands of one session; lusd's window
 SESSIONS_MAX = 64
+IDLE_MAX = 500  # sessions; tgtd and lus-load have 1,024 file descriptors by default
 BLOCK_KIB_MAX = 4096  # one RBD object
 NVME_BLOCK_MAX = 1 << 20  # bytes; lusd's MDTS
 SIZE = 256 << 20  # bytes that every row reads or writes in; images and files are as large
-# With only 64 objects, a read of a small block would often wait for a write to the same object. Large blocks keep RBD's default.
+# With only 64 objects, a random read of a small block would often wait for a write to the same object.
+# Large blocks keep RBD's default. So do sequential rows, because librbd's scheduler works on each object.
 SMALL_BLOCK_MAX, SMALL_OBJECT, LARGE_OBJECT = 64 << 10, SIZE // 2048, 4 << 20
 BUSY_WRITES_MIN = 500  # small writes in each measurement of a -busy row
 
-_NAME = re.compile(r"(?P<backend>[a-z-]+)-(?P<kib>[1-9]\d*)k-(?P<op>[a-z]+)-qd(?P<depth>[1-9]\d*)(-s(?P<sessions>[1-9]\d*))?(-r(?P<rate>[1-9]\d{0,5})|-p(?P<percent>[1-9]\d?))?(?P<busy>-busy)?")
+_NAME = re.compile(r"(?P<backend>[a-z-]+)-(?P<kib>[1-9]\d*)k-(?P<op>[a-z]+)-qd(?P<depth>[1-9]\d*)(-s(?P<sessions>[1-9]\d*))?(-r(?P<rate>[1-9]\d{0,5})|-p(?P<percent>[1-9]\d?))?(-i(?P<idle>[1-9]\d*))?(?P<busy>-busy)?")
 
 
 class BadRow(ValueError):
@@ -38,19 +40,20 @@ class Row:
     rate: int = 0  # IOPS of each session in an open loop; 0 for a closed loop
     busy: bool = False  # another host saturates a second disk meanwhile
     percent: int = 0  # an open loop at this share of tgt's IOPS in the closed loop; the run then sets `rate`
+    idle: int = 0  # iSCSI sessions that log in before the measured ones, and send no I/O
 
     @classmethod
     def parse(cls, name):
         """The row of a name; BadRow where it is not spelt as `name` spells it, or is out of bounds."""
         found = _NAME.fullmatch(name)
         if not found:
-            raise BadRow(f"{name}: not <backend>-<block>k-<op>-qd<depth>[-s<sessions>][-r<IOPS>|-p<percent>][-busy]")
+            raise BadRow(f"{name}: not <backend>-<block>k-<op>-qd<depth>[-s<sessions>][-r<IOPS>|-p<percent>][-i<idle sessions>][-busy]")
         kib, depth, sessions = int(found["kib"]), int(found["depth"]), int(found["sessions"] or 1)
-        row = cls(found["backend"], kib << 10, found["op"], depth, sessions, int(found["rate"] or 0), bool(found["busy"]), int(found["percent"] or 0))
+        row = cls(found["backend"], kib << 10, found["op"], depth, sessions, int(found["rate"] or 0), bool(found["busy"]), int(found["percent"] or 0), int(found["idle"] or 0))
         if row.backend not in BACKENDS or row.op not in OPS:
             raise BadRow(f"{name}: backends are {', '.join(BACKENDS)}, operations {', '.join(OPS)}")
-        if depth > DEPTH_MAX or sessions > SESSIONS_MAX or kib > BLOCK_KIB_MAX or kib & (kib - 1):
-            raise BadRow(f"{name}: at most qd{DEPTH_MAX} and s{SESSIONS_MAX}; blocks are powers of two up to {BLOCK_KIB_MAX}k")
+        if depth > DEPTH_MAX or sessions > SESSIONS_MAX or row.idle > IDLE_MAX or kib > BLOCK_KIB_MAX or kib & (kib - 1):
+            raise BadRow(f"{name}: at most qd{DEPTH_MAX}, s{SESSIONS_MAX} and i{IDLE_MAX}; blocks are powers of two up to {BLOCK_KIB_MAX}k")
         if row.busy and row.backend != "rbd":
             raise BadRow(f"{name}: only rbd rows have a busy host")
         if row.name != name:
@@ -62,7 +65,8 @@ class Row:
         """The row's name."""
         sessions = f"-s{self.sessions}" if self.sessions > 1 else ""
         rate = f"-p{self.percent}" if self.percent else f"-r{self.rate}" if self.rate else ""
-        return f"{self.backend}-{self.block >> 10}k-{self.op}-qd{self.depth}{sessions}{rate}{'-busy' if self.busy else ''}"
+        idle = f"-i{self.idle}" if self.idle else ""
+        return f"{self.backend}-{self.block >> 10}k-{self.op}-qd{self.depth}{sessions}{rate}{idle}{'-busy' if self.busy else ''}"
 
     @property
     def is_paced(self) -> bool:
@@ -70,9 +74,13 @@ class Row:
         return bool(self.rate or self.percent)
 
     @property
+    def is_random(self) -> bool:
+        return self.op.startswith("rand")
+
+    @property
     def object_size(self) -> int:
         """The object size of the row's images."""
-        return SMALL_OBJECT if self.block <= SMALL_BLOCK_MAX and self.backend in RBD_BACKENDS else LARGE_OBJECT
+        return SMALL_OBJECT if self.block <= SMALL_BLOCK_MAX and self.is_random and self.backend in RBD_BACKENDS else LARGE_OBJECT
 
     @property
     def writes(self):
@@ -104,6 +112,9 @@ def _table():
         if backend == "null":
             yield Row(backend, 4 << 10, "randread", 16, 4)
         if backend == "rbd":
+            yield Row(backend, 64 << 10, "write", 8)
+            yield Row(backend, 4 << 10, "write", 32)
+            yield Row(backend, 256 << 10, "write", 8, idle=100)
             yield Row(backend, 4 << 10, "randrw", 32)
             yield Row(backend, 4 << 10, "randrw", 32, rate=1000)
             yield from (Row(backend, 4 << 10, "randrw", 32, percent=percent) for percent in (50, 80))
@@ -113,6 +124,7 @@ def _table():
     yield Row("rbd-clone", 4 << 10, "randread", 32)
     yield Row("rbd-ec", 4 << 10, "randread", 32)
     yield Row("rbd-ec", 256 << 10, "read", 8)
+    yield from (Row("rbd-ec", kib << 10, "write", depth) for kib, depth in ((256, 8), (64, 8), (4, 32)))
     yield Row(OPTIMIZED_EC, 4 << 10, "randread", 32)
 
 

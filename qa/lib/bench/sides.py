@@ -6,13 +6,13 @@ import os
 import pathlib
 import subprocess
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 import qa
 from tgt import Tgt
 
-from bench import native, nvme, osds
-from bench.rows import BACKENDS, LARGE_OBJECT, NVME_BLOCK_MAX, RBD_BACKENDS, SIZE
+from bench import native, nvme, osds, probe
+from bench.rows import BACKENDS, LARGE_OBJECT, NVME_BLOCK_MAX, RBD_BACKENDS, SIZE, Row
 from bench.spdk import Spdk
 
 NULL_SIZE = 1 << 40  # tgt's null device has this size and no other
@@ -28,6 +28,9 @@ _WATCH_S = 45  # an image that a client left open has its watch for 30 s
 LIBRBD = {"rbd_cache": "false", "librados_thread_count": "1", "ms_async_op_threads": "1", "ms_tcp_prefetch_max_size": "32768"}
 # What nobody may have to gain a figure with: Ceph's own defaults, but for the cache, which would acknowledge what is not on the OSDs.
 LIBRBD_AS_SHIPPED = {"rbd_cache": "false"}
+
+TGT_THREADS = 16  # tgtd's default number of I/O threads for a LUN; each executes one command at a time
+_MERGED_BLOCK_MAX = 32 << 10  # sequential writes up to this size gain more from being merged than they lose by waiting
 
 # What lusd takes of fio's login, for tgt, which as shipped takes less (R2T before each write, data in pieces of 8 KiB). `agreed` reads back what came of it.
 _TGT_LOGIN = {
@@ -58,6 +61,16 @@ class EqualTgt(Tgt):
         super().stop()
 
 
+def tgt_threads(row: Row) -> int:
+    """A thread for each command that the row keeps in flight."""
+    return max(TGT_THREADS, row.depth * row.sessions)
+
+
+def best_scheduler(row: Row) -> dict[str, str]:
+    """The options of librbd's scheduler for the side tgt-best."""
+    return {"rbd_io_scheduler_simple_max_delay": "1"} if row.op == "write" and row.block <= _MERGED_BLOCK_MAX else {"rbd_io_scheduler": "none"}
+
+
 class Side:
     """One side of a backend's rows: its name, its process, and where the load finds it, a URL for iSCSI or POOL/IMAGE."""
 
@@ -73,6 +86,9 @@ class Side:
     def portal(self):
         """ADDRESS:PORT, None without iSCSI."""
         return self.url.split("/")[2] if self.url else None
+
+    def configure(self, row: Row) -> None:
+        """Before the measurements of a row."""
 
     def resume(self):
         """Before a measurement."""
@@ -133,6 +149,33 @@ class NativeSide(Side):
         wanted = {native.READS: f"at least {native.PERCENT_MIN} %", native.FEW: "few", native.OFF: "none"}[self.expected]
         qa.require(reads.fit(self.expected), f"{row.name} on {self.name}: expected {wanted} of the reads to be native, but {reads}")
         return {"native_percent": reads.percent, "native_reads": reads.native, "librbd_reads": reads.librbd}
+
+
+class TgtSide(Side):
+    """tgt reads its settings only at its start, so it restarts for a row that needs others. `tune` rewrites its ceph.conf, and returns whether that has changed."""
+
+    def __init__(self, name: str, tgt: Tgt, lun: int, tune: Callable[[Row], bool]) -> None:
+        super().__init__(name, tgt.pid, tgt.url(lun))
+        self._tgt, self._tune = tgt, tune
+
+    def configure(self, row: Row) -> None:
+        flags = [f"--nr_iothreads={tgt_threads(row)}"] if tgt_threads(row) != TGT_THREADS else []
+        if self._tune(row) or flags != self._tgt.flags:
+            self._tgt.stop()
+            self._tgt.flags = flags
+            self._tgt.start()
+            # The first write takes the image's lock.
+            for url in filter(None, (self.url, self.busy_url)):
+                qa.run([qa.client("firstwrite"), _LUSD_START_S, url])
+
+    def resume(self) -> None:
+        self.pid = self._tgt.pid
+
+    def figures(self, row, before, runtime_s):
+        """qa.Failed if the process has too few threads. The null device needs none."""
+        count = sum(probe.threads(self.pid).values())
+        qa.require(row.backend == "null" or count > tgt_threads(row), f"{row.name} on {self.name}: {count} threads are too few for {tgt_threads(row)} commands")
+        return {}
 
 
 class SpdkSide(Side):
@@ -243,17 +286,25 @@ class Bench:
         folder = self.folder / name
         folder.mkdir(exist_ok=True)
         tgt = EqualTgt(folder, iqn=f"{qa.IQN}:{name}")
+        conf = _librbd_conf(self.cluster, folder, self.librbd_options) if name == TGT_BEST else self.conf
+
+        def tune(row: Row) -> bool:
+            if name != TGT_BEST:
+                return False
+            before = conf.read_text()
+            return _librbd_conf(self.cluster, folder, {**self.librbd_options, **best_scheduler(row)}).read_text() != before
+
         with _shm_file(name, SIZE if backend == "ram" else qa.MIB) as file, self._image(name, backend), self._busy_image(name, backend) as busy:
             if backend == "null":
                 lun = tgt.unit("--bstype", "null", "--backing-store", file)
             elif backend == "ram":
                 lun = tgt.unit("--backing-store", file)
             else:
-                lun = tgt.unit("--bstype", "rbd", "--backing-store", _image(name), "--bsopts", f"conf={self.conf};id=admin")
-            busy_lun = busy and tgt.unit("--bstype", "rbd", "--backing-store", busy, "--bsopts", f"conf={self.conf};id=admin")
+                lun = tgt.unit("--bstype", "rbd", "--backing-store", _image(name), "--bsopts", f"conf={conf};id=admin")
+            busy_lun = busy and tgt.unit("--bstype", "rbd", "--backing-store", busy, "--bsopts", f"conf={conf};id=admin")
             try:
                 tgt.start()
-                side = Side(name, tgt.pid, tgt.url(lun))
+                side = TgtSide(name, tgt, lun, tune)
                 side.busy_url = busy and tgt.url(busy_lun)
                 yield side
             finally:
@@ -321,10 +372,11 @@ class Bench:
         self.cluster.rbd("bench", "--io-type", kind, "--io-size", "4M", "--io-threads", "4", "--io-total", f"{SIZE >> 20}M", "--io-pattern", "seq", image)
 
 
+TGT_BEST = "tgt-best"
 NVME_SIDES = ("lusd-tls", "lusd-nvme", "spdk-nvme")
 LUSD_MODES = {"lusd-tls": native.READS, "lusd-nvme": native.READS, "lusd": native.READS, "lusd-librbd": native.OFF}  # the sides that are lusd, with their values of lus_native_io
-_MAKERS = {"lusd-tls": Bench.lusd, "lusd-nvme": Bench.lusd, "spdk-nvme": Bench.spdk_side, "lusd": Bench.lusd, "lusd-librbd": Bench.lusd, "spdk": Bench.spdk_side, "tgt": Bench.tgt, "librbd": Bench.librbd}
-_BACKENDS = {**dict.fromkeys(NVME_SIDES, BACKENDS), "lusd": BACKENDS, "lusd-librbd": RBD_BACKENDS, "spdk": BACKENDS, "tgt": BACKENDS, "librbd": RBD_BACKENDS}
+_MAKERS = {"lusd-tls": Bench.lusd, "lusd-nvme": Bench.lusd, "spdk-nvme": Bench.spdk_side, "lusd": Bench.lusd, "lusd-librbd": Bench.lusd, "spdk": Bench.spdk_side, "tgt": Bench.tgt, TGT_BEST: Bench.tgt, "librbd": Bench.librbd}
+_BACKENDS = {**dict.fromkeys(NVME_SIDES, BACKENDS), "lusd": BACKENDS, "lusd-librbd": RBD_BACKENDS, "spdk": BACKENDS, "tgt": BACKENDS, TGT_BEST: RBD_BACKENDS, "librbd": RBD_BACKENDS}
 _BUSY_SIDES = ("lusd", "tgt")
 SIDES = tuple(_MAKERS)
 
@@ -352,6 +404,8 @@ def of_row(row, names):
     """The sides in `names` that a row has. Only lus-load can keep a fixed rate, and it needs a target."""
     names = [name for name in names if not row.busy or _kind(name) in _BUSY_SIDES]
     names = [name for name in names if row.block <= NVME_BLOCK_MAX or base(name) not in NVME_SIDES]
+    names = [name for name in names if "write" in row.directions or base(name) != TGT_BEST]
+    names = [name for name in names if not row.idle or base(name) not in (*NVME_SIDES, "librbd")]
     return [name for name in of_backend(row.backend, names) if not (row.is_paced and base(name) == "librbd")]
 
 
