@@ -59,6 +59,8 @@ def add_ec_pool(cluster: clusters.Cluster, backend: str) -> None:
         return
     if len(names(cluster)) < EC_OSDS:
         qa.say(f"growing the cluster to {EC_OSDS} OSDs")
+        # The new OSDs recover the removal of each earlier object. With Ceph's pause of 0.1 s for each, that exceeds _WAIT_S.
+        qa.run(["ceph", "config", "set", "osd", "osd_recovery_sleep_hdd", "0"], env=cluster.env)
         cluster.vstart("up", "--no-build", "--osds", EC_OSDS)
         raise_memory_target(cluster)
     for command in (
