@@ -299,6 +299,12 @@ class CommandLine(unittest.TestCase):
             self.assertEqual(self.program.parse(words).rows[-1].backend, "rbd-clone")
             self.assertIn("at least 3 OSDs", self.refused(*words, "--only", "rbd-ec-*", "null-*"))
 
+    def test_bulk_rows_take_variants_but_no_rivals(self):
+        options = self.program.parse("--bulk fill --variant old program=/old".split())
+        self.assertEqual((options.bulk, options.sides, options.delay), (["fill"], ["lusd+old", "lusd"], 10))
+        self.assertIn("only the side lusd", self.refused("--bulk", "--sides", "lusd,tgt"))
+        self.assertIn("--offload does not apply", self.refused("--bulk", "--offload"))
+
     def test_who_needs_a_cluster(self):
         needs = lambda *words: self.program.needs_cluster(self.program.parse(words))  # noqa: E731
         self.assertTrue(needs("--only", "null-*"))

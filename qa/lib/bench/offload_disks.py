@@ -41,14 +41,17 @@ class Disk:
     def unmap(self, extents: Sequence[Extent]) -> None:
         raise NotImplementedError
 
+    def write_same(self, offset: int, size: int, block: bytes) -> None:
+        raise NotImplementedError
 
-class _ScsiDisk(Disk):
+
+class ScsiDisk(Disk):
     """COMPARE AND WRITE comes from a second host, so that it can be sent during another command."""
 
-    def __init__(self, stack: contextlib.ExitStack, pid: int, url: str, has_copy: bool) -> None:
+    def __init__(self, stack: contextlib.ExitStack, pid: int, url: str, has_copy: bool, name: str = "offload") -> None:
         portal, target, lun = url.split("/")[2:]
         self.pid, self._lun = pid, int(lun)
-        self._host, self._other = (Initiator([portal], target, f"{qa.IQN}:offload-{number}") for number in (1, 2))
+        self._host, self._other = (Initiator([portal], target, f"{qa.IQN}:{name}-{number}") for number in (1, 2))
         for host in (self._host, self._other):
             stack.callback(host.log_out)
             host.capacity(self._lun)
@@ -69,6 +72,9 @@ class _ScsiDisk(Disk):
         ranges = b"".join(struct.pack(">QI4x", offset // BLOCK, size // BLOCK) for offset, size in extents)
         self._host.execute("UNMAP", self._lun, struct.pack(">B6xHx", 0x42, 8 + len(ranges)), struct.pack(">HH4x", 6 + len(ranges), len(ranges)) + ranges)
 
+    def write_same(self, offset: int, size: int, block: bytes) -> None:
+        self._execute(self._host, "WRITE SAME", 0x93, (offset, size), block)
+
     def _copy(self, source: int, destination: int, size: int) -> None:
         self._host.execute("EXTENDED COPY", self._lun, *cdbs.copy([self._wwn] * 2, size // BLOCK, source // BLOCK, destination // BLOCK))
 
@@ -76,7 +82,7 @@ class _ScsiDisk(Disk):
         self._execute(self._other, "COMPARE AND WRITE", 0x89, (offset, len(old)), old + new)
 
 
-class _NvmeDisk(Disk):
+class NvmeDisk(Disk):
     """The host cuts reads and writes into small commands, so only its other commands are measured."""
 
     def __init__(self, stack: contextlib.ExitStack, pid: int, portal: str, subsystem: str) -> None:
@@ -182,7 +188,7 @@ class Maker:
             lun = tgt.unit("--bstype", "rbd", "--backing-store", image, "--bsopts", f"conf={self._conf};id=admin")
             stack.callback(tgt.stop)
             tgt.start()
-            yield _ScsiDisk(stack, tgt.pid, tgt.url(lun), has_copy=False)
+            yield ScsiDisk(stack, tgt.pid, tgt.url(lun), has_copy=False)
 
     def _served(self, stack: contextlib.ExitStack, image: str) -> Disk:
         (daemon,) = self.cluster.daemons()
@@ -193,9 +199,9 @@ class Maker:
         target.map(image, 1)
         qa.await_true(f"{image} is served", lambda: any(lu["name"] == image and lu["state"] == "serving" for lu in self.cluster.lus_json("lu", "ls")), 60)
         if self.side == "lusd":
-            return _ScsiDisk(stack, daemon.pid, target.url(1, portal=daemon.portal), has_copy=True)
+            return ScsiDisk(stack, daemon.pid, target.url(1, portal=daemon.portal), has_copy=True)
         self.cluster.lus("target", "copy", target.iqn, "on")
-        return _NvmeDisk(stack, daemon.pid, self.cluster.env["LUS_NVME_PORTALS"], target.iqn)
+        return NvmeDisk(stack, daemon.pid, self.cluster.env["LUS_NVME_PORTALS"], target.iqn)
 
 
 @contextlib.contextmanager
