@@ -34,7 +34,7 @@ CONTAINED = """
     qa/bench/* qa/ceph-bugs qa/checks/* qa/fresh qa/fuzz/* qa/interfaces/* qa/load/* qa/lus/* qa/micro/* qa/released/* qa/run qa/simulate
     qa/suites/lus/* qa/tasks/* qa/workunits/*
     qa/clients/crash_librbd.c qa/clients/fast_clock.c qa/clients/hang_open.c qa/clients/kill_after_prepare.c qa/clients/nbd_server.c qa/clients/session.c
-    qa/clients/pause_snapshot.c
+    qa/clients/hang_map.c qa/clients/pause_snapshot.c
     qa/lib/admin_model/* qa/lib/cephadm_lab/* qa/lib/cut_off/* qa/lib/differential/* qa/lib/host_test/* qa/lib/no_retry/* qa/lib/nvme_linux/*
     qa/lib/outages/* qa/lib/placement/* qa/lib/san_boot/* qa/lib/stretch/* qa/lib/teuth/*
     qa/lib/admin.py qa/lib/build-released qa/lib/crashing.py qa/lib/health_checks/health_inventory.py qa/lib/health_checks/health_scenarios.py

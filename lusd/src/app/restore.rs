@@ -5,13 +5,15 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use lus_map::{Code, Login, LusMap};
+use anyhow::anyhow;
+use lus_map::{Code, Login, LusMap, MAP_OBJECT};
 use lus_map_store::MapStore;
+use lusd_ceph::Cluster;
 use lusd_control::map::restored::{self, Protection, Survivor};
 use lusd_control::rados::fencer::Fencer;
 use lusd_control::rados::librbd;
 use tokio::time::{sleep, timeout};
-use tracing::error;
+use tracing::{error, warn};
 
 use super::Running;
 use super::retry::StartupReporter;
@@ -21,6 +23,11 @@ use super::retry::StartupReporter;
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 /// How long these steps may delay the daemon's exit after a termination signal.
 const STOP_GRACE: Duration = Duration::from_secs(3);
+/// How long the control client may leave a request for the map unanswered before a new client is tried. It is short,
+/// because the other daemons wait only 10 s for this one's records.
+const OWN_CLIENT_WAIT: Duration = Duration::from_secs(1);
+/// The timeout of each request of that new client.
+const NEW_CLIENT_TIMEOUT: Duration = Duration::from_secs(10);
 const WAITING: &str = "cannot unmap or reserve LUNs in the restored map (do not restart this daemon: it may have the last \
                        copy of the old map)";
 const UNCHECKED: &str = "this daemon has not checked the restored LUNs. Unless another one has, log out each host whose \
@@ -65,11 +72,7 @@ impl Running {
         }
         let mut reporter = StartupReporter::new(&self.config, health_checks.clone());
         loop {
-            let protection = match self.open_new_map().await {
-                Ok(store) => survivor.protect(&store).await,
-                Err(error) => Protection::Retry(error),
-            };
-            match protection {
+            match self.try_to_protect(survivor).await.unwrap_or_else(Protection::Retry) {
                 Protection::Done => {
                     reporter.clear();
                     return true;
@@ -84,15 +87,47 @@ impl Running {
         }
     }
 
+    async fn try_to_protect(&self, survivor: &Survivor) -> anyhow::Result<Protection> {
+        let (client, own) = (self.client_for_map().await, self.control.address());
+        // A new client must not bypass the daemon's fence: the hosts' LUNs may have changed since.
+        if client.address() != own
+            && client.blocklist().await?.iter().any(|entry| entry.addr.parse().is_ok_and(|addr| own == addr))
+        {
+            return Ok(Protection::Abandoned(anyhow!("the monitors have {own} on the blocklist")));
+        }
+        Ok(survivor.protect(&self.open_new_map(&client).await?).await)
+    }
+
     async fn fence_unlisted(&self, before: &LusMap) -> anyhow::Result<()> {
-        let Ok(store) = self.open_new_map().await else { return Ok(()) };
-        let fencer = Fencer::new(librbd::client(self.control.clone())?, self.config.blocklist_expire);
+        let client = self.client_for_map().await;
+        let Ok(store) = self.open_new_map(&client).await else { return Ok(()) };
+        let fencer = Fencer::new(librbd::client(client)?, self.config.blocklist_expire);
         restored::fence_unlisted(store, &Arc::new(fencer), before).await;
         Ok(())
     }
 
+    /// Returns the control client, unless its request for the map hangs while a new client gets an answer.
+    async fn client_for_map(&self) -> Cluster {
+        let ping =
+            async |client: &Cluster| client.pool(&self.config.pool, None).await?.ping(MAP_OBJECT).await;
+        let new_client = async {
+            sleep(OWN_CLIENT_WAIT).await;
+            let options = self.config.cluster_options().with_timeouts(NEW_CLIENT_TIMEOUT);
+            let client = Cluster::connect(options).await.ok()?;
+            ping(&client).await.ok()?;
+            warn!("the control client gets no answer for the map: using a new RADOS client");
+            Some(client)
+        };
+        let replacement = tokio::select! {
+            biased;
+            _ = ping(&self.control) => None,
+            client = new_client => client,
+        };
+        replacement.unwrap_or_else(|| self.control.clone())
+    }
+
     /// Opens the pool by its name, because the daemon's own handle may refer to a deleted one.
-    async fn open_new_map(&self) -> anyhow::Result<MapStore> {
-        Ok(MapStore::open(&self.control.pool(&self.config.pool, None).await?))
+    async fn open_new_map(&self, client: &Cluster) -> anyhow::Result<MapStore> {
+        Ok(MapStore::open(&client.pool(&self.config.pool, None).await?))
     }
 }

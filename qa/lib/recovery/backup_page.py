@@ -43,6 +43,15 @@ def lose_osd(drill: Drill, _: NewSite) -> None:
     _restore(drill, Site.destroy_osd)
 
 
+def lose_replies(drill: Drill, _: NewSite) -> None:
+    def lose(site: Site) -> None:
+        site.rados("rm", "lus_map")
+        site.hang_map_reads()
+
+    drill.site.allow_hangs()
+    _restore(drill, lose)
+
+
 def lose_backup(drill: Drill, _: NewSite) -> None:
     """The map, the secrets and their backup are lost. The administrator still has the output of `lus export`, and the hosts have their secrets."""
     site, estate, admin, heading = drill.site, drill.estate, drill.admin, "Without a backup"

@@ -16,6 +16,7 @@ LOSSES: dict[str, Callable[[Drill, backup_page.NewSite], None]] = {
     "contents": backup_page.lose_contents,
     "pool": backup_page.lose_pool,
     "osd": backup_page.lose_osd,
+    "replies": backup_page.lose_replies,
     "backup": backup_page.lose_backup,
     "cluster": backup_page.lose_cluster,
     "site": site_page.lose_site,

@@ -40,6 +40,7 @@ class Site(sites.Site):
     def __init__(self, name: str, cluster: clusters.Cluster, folder: pathlib.Path, programs: pathlib.Path | None) -> None:
         super().__init__(name, cluster, folder)
         self.programs = programs or self.made.bin_dir()
+        self._can_hang = False
         cluster.env["PATH"] = f"{self.programs}:{cluster.env['PATH']}"
         self.made.prepare(osds=None, lusds=len(IDS), port_base=None, osd_size=None, listen=None, pools=(), profile=None)
         self.made.network().add(IDS)
@@ -120,7 +121,22 @@ class Site(sites.Site):
         procs.raise_file_limit()
         for name in self.made.lusd_names():
             if not self.made.process(name).pid():
-                self.made.process(name).start(self.made.lusd_argv(name, self.programs / "lusd"))
+                preload = ["env", f"LD_PRELOAD={qa.preloaded('hang_map')}", f"QA_HANG_FILE={self._hang_file(name)}"] if self._can_hang else []
+                self.made.process(name).start([*preload, *self.made.lusd_argv(name, self.programs / "lusd")])
+
+    def allow_hangs(self) -> None:
+        """Prepares the daemons that start from now on for `hang_map_reads`."""
+        self._can_hang = True
+
+    def hang_map_reads(self) -> None:
+        """Until a daemon restarts, its control client gets no answer to any read of the map."""
+        files = [self._hang_file(name) for name in self.made.lusd_names()]
+        for file in files:
+            file.touch()
+        qa.await_true("the daemons' reads hang", lambda: not any(file.exists() for file in files), WAIT_S)
+
+    def _hang_file(self, name: str) -> pathlib.Path:
+        return pathlib.Path(self.cluster.dir, "run", f"{name}.hang")
 
     def stop_daemons(self) -> None:
         killed = procs.stop([self.made.process(name) for name in self.made.lusd_names()], WAIT_S)

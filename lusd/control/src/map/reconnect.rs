@@ -6,6 +6,7 @@
 mod caps;
 mod causes;
 mod declared_down;
+mod hung_reads;
 mod key;
 mod monitors;
 mod new_pool;
@@ -64,6 +65,7 @@ impl Reconnector {
             reason = self.until_key_changes() => reason,
             reason = self.until_monitors_are_lost() => reason,
             reason = self.until_declared_down() => reason,
+            reason = self.until_map_reads_hang() => reason,
             reason = self.until_pool_is_replaced() => reason,
             never = self.follow_monitors() => match never {},
         }
@@ -92,14 +94,16 @@ impl Reconnector {
     }
 
     async fn try_new_client(&self, cause: &Cause) -> Result<Arc<LusMap>, StoreError> {
+        let read = async { self.open_with_new_client(cause).await?.load().await };
+        read.await.inspect_err(|error| debug!(%error, "a new client cannot read the map"))
+    }
+
+    async fn open_with_new_client(&self, cause: &Cause) -> Result<MapStore, StoreError> {
         let mut options = self.options.clone();
         if let Some(timeout) = cause.step_timeout {
             options = options.with_timeouts(timeout);
         }
-        let read = async {
-            let client = Cluster::connect(options).await?;
-            MapStore::open(&client.pool(&self.pool, None).await?).load().await
-        };
-        read.await.inspect_err(|error| debug!(%error, "a new client cannot read the map"))
+        let client = Cluster::connect(options).await?;
+        Ok(MapStore::open(&client.pool(&self.pool, None).await?))
     }
 }

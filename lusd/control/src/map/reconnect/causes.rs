@@ -39,6 +39,8 @@ pub(super) const KEY: Cause = cause("its key was changed", 10, None, 600);
 pub(super) const MONITORS: Cause = cause("it has lost the monitors", 5, Some(10), 300);
 /// After a partition, a longer step would itself wait for TCP's backoff. The instance has ended, so it has no turn.
 pub(super) const DECLARED_DOWN: Cause = cause("it was declared down", 1, Some(3), 0);
+/// The turns are in the map, which the daemon cannot reach.
+pub(super) const HUNG_READS: Cause = cause("its reads of the map hang", 3, Some(5), 0);
 /// The daemons have no common map, so they cannot take turns. The daemon's own client can open the new pool.
 pub(super) const NEW_POOL: Cause = cause("the map's pool was replaced", 1, None, 0);
 
