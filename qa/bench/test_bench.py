@@ -398,6 +398,10 @@ class Measurement(unittest.TestCase):
             with self.assertRaisesRegex(qa.Failed, f"{sessions} connections .*not 4"):
                 self.measure("null-4k-randread-qd16-s4", FakeLoad(self.address, sessions, deep))
 
+    def test_a_load_that_connects_late_is_awaited(self):
+        with unittest.mock.patch.object(probe, "connections", side_effect=[0, 0, 0, 1]):
+            self.assertEqual(self.measure("null-4k-randread-qd1", FakeLoad(self.address))["connections"], 1)
+
     def test_a_depth_that_was_not_reached_is_refused(self):
         with self.assertRaisesRegex(qa.Failed, "1.0 requests in flight in the mean, not 32"):
             self.measure("null-4k-randread-qd32", FakeLoad(self.address))

@@ -67,8 +67,8 @@ def _measure(row, side, load, runtime, osds, watch, counts_syscalls):
 
     def look(pid):
         target = side.pid or pid
+        seen["connections"] = _connections(side, row.idle + row.busy) if side.portal else 0
         seen["threads"] = probe.threads(target)
-        seen["connections"] = probe.connections(target, side.portal) if side.portal else 0
         if watch:
             watch(target)
 
@@ -129,6 +129,14 @@ def _measure(row, side, load, runtime, osds, watch, counts_syscalls):
         "busy_percent": None,
         **side.figures(row, counters, runtime_s),
     }
+
+
+def _connections(side, others):
+    """The connections at the side's portal, once there are more than `others`. On a busy machine the load can start late."""
+    end = time.monotonic() + _PATIENCE_S
+    while (count := probe.connections(side.pid, side.portal)) <= others and time.monotonic() < end:
+        time.sleep(0.05)
+    return count
 
 
 def _snapshot(side, osds):
