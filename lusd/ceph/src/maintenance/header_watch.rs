@@ -9,23 +9,22 @@
 //! requester takes any payload for the response of the lock's holder, and fails if it gets two.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tracing::{debug, info, warn};
 
-use crate::maintenance::notification::{Notification, RequestId};
-use crate::maintenance::quiesce::Quiesces;
-use crate::maintenance::rebuild::Rebuilds;
-use crate::maintenance::write_hold::WriteHold;
-use crate::rbd::image::Inner;
-use crate::{Image, Maintenance, Notify, OwnerNote, Pool, Result, Watch, WatchEvent};
+use super::ceph::{Ceph, Notify, OpenImage};
+use super::librbd::Librbd;
+use super::notification::{Notification, RequestId};
+use super::quiesce::{Quiesces, Timeouts};
+use super::rebuild::Rebuilds;
+use super::write_hold::WriteHold;
+use crate::{Image, Layout, Maintenance, OwnerNote, Result};
 
-/// Ceph's default, which librbd's watch has too.
-const WATCH_TIMEOUT: Duration = Duration::from_secs(30);
 /// The pause after a failed attempt to renew the watch.
 const REWATCH_RETRY: Duration = Duration::from_secs(1);
 /// The time after a loss of the watch within which a running rebuild shows itself. It reports its progress, and without
@@ -35,18 +34,16 @@ const GAP_AFTERMATH: Duration = Duration::from_secs(40);
 pub(crate) const NOT_LIBRBD: &[u8] = b"lus";
 
 /// The watch, and the state that follows from its notifications.
-pub(crate) struct HeaderWatch {
-    pub(crate) pool: Pool,
-    pub(crate) image_id: String,
-    pub(crate) image: Weak<Inner>,
+pub(crate) struct HeaderWatch<C: Ceph = Librbd> {
+    pub(super) ceph: C,
     pub(crate) runtime: Handle,
-    pub(crate) quiesces: Quiesces,
+    pub(crate) quiesces: Quiesces<C::Notify>,
     pub(crate) hold: WriteHold,
-    pub(crate) rebuilds: Rebuilds,
+    pub(crate) rebuilds: Rebuilds<C>,
     /// True once the handle has begun to acquire the lock. librbd accepts no request before that.
     may_have_lock: AtomicBool,
     /// `None` once the image is closed, and `Some(None)` while the watch is being registered.
-    watch: Mutex<Option<Option<Watch>>>,
+    watch: Mutex<Option<Option<C::Watch>>>,
     /// The last unfinished request of each kind.
     requests: Mutex<HashMap<Maintenance, RequestId>>,
     /// Orders the changes of the notes.
@@ -56,31 +53,34 @@ pub(crate) struct HeaderWatch {
 impl HeaderWatch {
     /// Starts the watch, which ends when `image` is closed.
     pub(crate) async fn start(image: &Image) -> Result<()> {
-        let (pool, image_id) = (image.header_pool()?.clone(), image.id().to_owned());
-        let watch = Arc::new(Self {
-            rebuilds: Rebuilds::new(pool.clone(), image_id.clone(), image.layout()),
-            pool,
-            image_id,
-            image: Arc::downgrade(&image.inner),
+        let watch = Self::new(Librbd::of(image)?, image.layout(), Timeouts::default());
+        image.inner.header_watch.get_or_init(|| watch).register().await
+    }
+}
+
+impl<C: Ceph> HeaderWatch<C> {
+    pub(super) fn new(ceph: C, layout: Layout, timeouts: Timeouts) -> Arc<Self> {
+        Arc::new(Self {
+            rebuilds: Rebuilds::new(ceph.clone(), layout),
+            ceph,
             runtime: Handle::current(),
-            quiesces: Quiesces::default(),
+            quiesces: Quiesces::new(timeouts),
             hold: WriteHold::default(),
             may_have_lock: AtomicBool::new(false),
             watch: Mutex::new(Some(None)),
             requests: Mutex::default(),
             noting: tokio::sync::Mutex::default(),
-        });
-        image.inner.header_watch.get_or_init(|| watch).register().await
+        })
     }
 
-    async fn register(self: &Arc<Self>) -> Result<()> {
-        let (weak, header) = (Arc::downgrade(self), Image::header_object_of(&self.image_id));
+    pub(super) async fn register(self: &Arc<Self>) -> Result<()> {
+        let weak = Arc::downgrade(self);
         let handler = move |event| {
             if let Some(watch) = weak.upgrade() {
                 watch.handle(event);
             }
         };
-        let watch = self.pool.watch_with(&header, WATCH_TIMEOUT, Some(Box::new(handler))).await?;
+        let watch = self.ceph.watch(handler).await?;
         if let Some(slot) = &mut *self.watch.lock() {
             *slot = Some(watch);
         }
@@ -91,7 +91,7 @@ impl HeaderWatch {
     pub(crate) fn close(&self) {
         let watch = self.watch.lock().take();
         if let Some(Some(watch)) = watch {
-            watch.close_blocking();
+            C::close(watch);
         }
         self.quiesces.abandon_all();
     }
@@ -101,15 +101,15 @@ impl HeaderWatch {
     }
 
     /// Runs on a librados thread, so it must not block.
-    fn handle(self: Arc<Self>, event: WatchEvent) {
+    fn handle(self: Arc<Self>, event: Option<C::Notify>) {
         match event {
-            WatchEvent::Notify(notify) if notify.payload().is_empty() => drop(notify.ack(NOT_LIBRBD)),
-            WatchEvent::Notify(notify) => {
+            Some(notify) if notify.payload().is_empty() => notify.ack(NOT_LIBRBD),
+            Some(notify) => {
                 if let Some(notification) = Notification::decode(notify.payload()) {
                     self.handle_notification(notification, notify);
                 }
             }
-            WatchEvent::Error(_) | WatchEvent::Lost(_) => {
+            None => {
                 self.rebuilds.begin_gap();
                 self.quiesces.abandon_all();
                 self.runtime.clone().spawn(self.renew());
@@ -117,8 +117,8 @@ impl HeaderWatch {
         }
     }
 
-    fn handle_notification(self: Arc<Self>, notification: Notification, notify: Notify) {
-        let is_own = notify.notifier() == self.pool.cluster().instance_id();
+    fn handle_notification(self: Arc<Self>, notification: Notification, notify: C::Notify) {
+        let is_own = notify.notifier() == self.ceph.instance_id();
         match notification {
             Notification::Quiesce(id) => self.quiesce(id, notify),
             Notification::Unquiesce(id) => self.unquiesce(id),
@@ -147,9 +147,8 @@ impl HeaderWatch {
     /// Waits for the changes in flight, whose updates of the object map a rebuild may have overwritten.
     async fn flush(&self) {
         // Without the lock there are none.
-        let image = self.image.upgrade().filter(|_| self.may_have_lock.load(Ordering::Acquire));
-        if let Some(Ok(flushed)) = image.map(|inner| Image { inner }.flush_awaited()) {
-            let _ = flushed.await;
+        if let Some(image) = self.ceph.image().filter(|_| self.may_have_lock.load(Ordering::Acquire)) {
+            image.flush().await;
         }
     }
 
@@ -157,7 +156,7 @@ impl HeaderWatch {
         self.requests.lock().iter().find(|(_, known)| **known == id).map(|(kind, _)| *kind)
     }
 
-    fn handle_request(self: Arc<Self>, kind: Maintenance, id: RequestId, notify: Notify) {
+    fn handle_request(self: Arc<Self>, kind: Maintenance, id: RequestId, notify: C::Notify) {
         let may_run_here = self.may_have_lock.load(Ordering::Acquire);
         if kind == Maintenance::Rebuild && may_run_here {
             self.rebuilds.begin(id);
@@ -169,7 +168,7 @@ impl HeaderWatch {
             self.rebuilds.note_flatten();
         }
         drop(requests);
-        if kind == Maintenance::Flatten && may_run_here && crate::flatten_skips_listed_objects() {
+        if kind == Maintenance::Flatten && may_run_here && self.ceph.flatten_skips_listed_objects() {
             self.runtime.spawn(self.clone().finish_copy_ups(id));
         }
         self.finish(notify, move |watch| async move {
@@ -180,7 +179,7 @@ impl HeaderWatch {
         });
     }
 
-    fn handle_completion(self: Arc<Self>, id: RequestId, is_interrupted: bool, notify: Notify) {
+    fn handle_completion(self: Arc<Self>, id: RequestId, is_interrupted: bool, notify: C::Notify) {
         let kind = match (self.kind_of(id), is_interrupted) {
             (Some(kind), false) => {
                 self.requests.lock().remove(&kind);
@@ -199,27 +198,27 @@ impl HeaderWatch {
     /// Sets or removes the note of a request, depending on whether the request is unfinished by then.
     async fn store_note(&self, kind: Maintenance, id: RequestId) -> Result<()> {
         let _turn = self.noting.lock().await;
-        let (note, client) = (OwnerNote::Requester(kind), id.client.to_string());
+        let note = OwnerNote::Requester(kind);
         let unfinished = self.requests.lock().get(&kind).copied();
         match unfinished {
-            Some(id) => self.pool.set_owner_note(&self.image_id, note, &id.client.to_string()).await,
+            Some(id) => self.ceph.set_note(note, id.client).await,
             None => {
-                self.pool.remove_owner_note(&self.image_id, note, &client).await?;
+                self.ceph.remove_note(note, id.client).await?;
                 let interrupted = OwnerNote::Requester(Maintenance::Interrupted);
-                self.pool.remove_owner_note(&self.image_id, interrupted, &client).await
+                self.ceph.remove_note(interrupted, id.client).await
             }
         }
     }
 
     /// Runs `work` in the background, and then acknowledges `notify`.
-    fn finish<F>(self: Arc<Self>, notify: Notify, work: impl FnOnce(Arc<Self>) -> F)
+    fn finish<F>(self: Arc<Self>, notify: C::Notify, work: impl FnOnce(Arc<Self>) -> F)
     where
         F: Future<Output = Result<()>> + Send + 'static,
     {
         let work = work(self.clone());
         self.runtime.clone().spawn(async move {
             if let Err(error) = work.await {
-                warn!(%error, image = self.image_id, "cannot follow another client's maintenance");
+                warn!(%error, image = self.ceph.image_id(), "cannot follow another client's maintenance");
             }
             drop(notify);
         });
@@ -228,19 +227,14 @@ impl HeaderWatch {
     /// Completes the copy-ups that earlier crashes have interrupted, which the flatten `id` would skip.
     async fn finish_copy_ups(self: Arc<Self>, id: RequestId) {
         let is_running = || self.kind_of(id).is_some() && self.watch.lock().is_some();
-        match crate::maintenance::flatten::finish_copy_ups(
-            &self.pool,
-            &self.image_id,
-            &self.image,
-            is_running,
-        )
-        .await
-        {
+        match self.ceph.finish_copy_ups(is_running).await {
             Ok(0) => {}
             Ok(count) => {
-                info!(image = self.image_id, count, "completed copy-ups for another client's flatten")
+                info!(image = self.ceph.image_id(), count, "completed copy-ups for another client's flatten")
             }
-            Err(error) => warn!(%error, image = self.image_id, "cannot complete the interrupted copy-ups"),
+            Err(error) => {
+                warn!(%error, image = self.ceph.image_id(), "cannot complete the interrupted copy-ups")
+            }
         }
     }
 
@@ -251,7 +245,9 @@ impl HeaderWatch {
                 match self.register().await {
                     Ok(()) => break,
                     Err(error) if error.is_fenced() || error.is_not_found() => return,
-                    Err(error) => debug!(%error, image = self.image_id, "cannot watch the header again"),
+                    Err(error) => {
+                        debug!(%error, image = self.ceph.image_id(), "cannot watch the header again")
+                    }
                 }
                 tokio::time::sleep(REWATCH_RETRY).await;
             }

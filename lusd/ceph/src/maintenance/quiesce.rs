@@ -12,34 +12,48 @@
 //! (`QuiesceWatchers::notify`).
 
 use std::collections::HashMap;
-use std::ffi::{c_int, c_void};
+use std::ffi::c_int;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
-use lusd_ceph_sys as sys;
 use parking_lot::{Condvar, Mutex};
 
-use crate::maintenance::header_watch::HeaderWatch;
-use crate::maintenance::notification::{RequestId, response};
-use crate::rbd::image::Inner;
-use crate::{Image, Notify, reaper};
+use super::ceph::{Ceph, Notify, OpenImage};
+use super::header_watch::HeaderWatch;
+use super::notification::{RequestId, response};
+use crate::{Image, reaper};
 
-/// How long a snapshot waits for earlier writes before it fails with EBUSY. Hosts time their commands out after
-/// the same time. librbd itself gives up after 50 s.
-const SNAPSHOT_FLUSH_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long new writes are held unless the header changes. A throttle or another client's dead watch can delay a snapshot
-/// for much longer, while librbd accepts writes.
-const HOLD_TIMEOUT: Duration = Duration::from_millis(2500);
-/// How long after the quiesce its end may come. A requester that has died sends none.
-const UNQUIESCE_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long held writes wait for the announcement after a snapshot. It is librbd's timeout for notifications.
-const ANNOUNCEMENT_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a snapshot waits for the receiver of its [`SnapshotNotice`].
-const NOTICE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a snapshot waits for the header's snapshot sequence. Without it, an announcement holds writes until the end.
-const SEQUENCE_TIMEOUT: Duration = Duration::from_millis(500);
+/// The limits of the waits in a quiesce.
+pub(super) struct Timeouts {
+    /// How long a snapshot waits for earlier writes before it fails with EBUSY. Hosts time their commands out after
+    /// the same time. librbd itself gives up after 50 s.
+    pub(super) flush: Duration,
+    /// How long new writes are held unless the header changes. A throttle or another client's dead watch can delay a
+    /// snapshot for much longer, while librbd accepts writes.
+    pub(super) hold: Duration,
+    /// How long after the quiesce its end may come. A requester that has died sends none.
+    pub(super) unquiesce: Duration,
+    /// How long held writes wait for the announcement after a snapshot. It is librbd's timeout for notifications.
+    pub(super) announcement: Duration,
+    /// How long a snapshot waits for the receiver of its [`SnapshotNotice`].
+    pub(super) notice: Duration,
+    /// How long a snapshot waits for the header's snapshot sequence. Without it, an announcement holds writes until the end.
+    pub(super) sequence: Duration,
+}
+
+impl Default for Timeouts {
+    fn default() -> Self {
+        Self {
+            flush: Duration::from_secs(30),
+            hold: Duration::from_millis(2500),
+            unquiesce: Duration::from_secs(30),
+            announcement: Duration::from_secs(5),
+            notice: Duration::from_secs(2),
+            sequence: Duration::from_millis(500),
+        }
+    }
+}
 
 /// Announces a snapshot that is about to be taken. The snapshot waits briefly until this value is dropped.
 pub struct SnapshotNotice {
@@ -47,27 +61,32 @@ pub struct SnapshotNotice {
 }
 
 /// The state of one quiesce. Its requester repeats the notification every 5 s until all watchers have answered.
-enum Quiesce {
+enum Quiesce<N> {
     /// Has the latest notification.
-    Unanswered(Notify),
+    Unanswered(N),
     Answered(c_int),
 }
 
 /// The quiesces of one image.
-#[derive(Default)]
-pub(crate) struct Quiesces {
+pub(crate) struct Quiesces<N> {
+    timeouts: Timeouts,
     /// True once the image has taken the exclusive lock. It has no writes before that, and a flush would request the lock.
     has_lock: AtomicBool,
-    running: Mutex<HashMap<RequestId, Quiesce>>,
+    running: Mutex<HashMap<RequestId, Quiesce<N>>>,
     ended: Condvar,
     /// Held by the quiesce that uses the write hold.
     turn: Mutex<()>,
     /// Whether the last quiesce has failed.
-    refused: tokio::sync::watch::Sender<bool>,
-    notices: Mutex<Option<tokio::sync::mpsc::Sender<SnapshotNotice>>>,
+    pub(super) refused: tokio::sync::watch::Sender<bool>,
+    pub(super) notices: Mutex<Option<tokio::sync::mpsc::Sender<SnapshotNotice>>>,
 }
 
-impl Quiesces {
+impl<N: Notify> Quiesces<N> {
+    pub(super) fn new(timeouts: Timeouts) -> Self {
+        let (has_lock, running, ended, turn, refused, notices) = Default::default();
+        Self { timeouts, has_lock, running, ended, turn, refused, notices }
+    }
+
     /// Makes later snapshots wait for the writes of the image, which has taken the exclusive lock explicitly.
     pub(crate) fn enable_flush(&self) {
         self.has_lock.store(true, Ordering::Release);
@@ -93,8 +112,7 @@ impl Quiesces {
         let known =
             self.running.lock().get_mut(&id).map(|it| std::mem::replace(it, Quiesce::Answered(result)));
         if let Some(Quiesce::Unanswered(notify)) = known {
-            // After an error the requester asks again.
-            let _ = notify.ack(&response(result));
+            notify.ack(&response(result));
         }
     }
 
@@ -124,18 +142,17 @@ impl Image {
     }
 }
 
-impl HeaderWatch {
+impl<C: Ceph> HeaderWatch<C> {
     /// Runs on a librados thread, so it must not block.
-    pub(crate) fn quiesce(self: Arc<Self>, id: RequestId, notify: Notify) {
+    pub(crate) fn quiesce(self: Arc<Self>, id: RequestId, notify: C::Notify) {
         // Each operation in flight holds the image, so one that is being closed has none.
-        let Some(image) = self.image.upgrade().filter(|_| self.quiesces.has_lock.load(Ordering::Acquire))
-        else {
+        let Some(image) = self.ceph.image().filter(|_| self.quiesces.has_lock.load(Ordering::Acquire)) else {
             self.quiesces.refused.send_replace(false);
             return;
         };
         let mut running = self.quiesces.running.lock();
         if let Some(Quiesce::Answered(result)) = running.get(&id) {
-            return drop(notify.ack(&response(*result)));
+            return notify.ack(&response(*result));
         }
         if let Some(Quiesce::Unanswered(earlier)) = running.insert(id, Quiesce::Unanswered(notify)) {
             // After a reconnection the OSD delivers the same notification again, so an acknowledgement would count.
@@ -150,48 +167,48 @@ impl HeaderWatch {
     pub(crate) fn unquiesce(&self, id: RequestId) {
         let mut running = self.quiesces.running.lock();
         running.remove(&id);
-        if let Some(image) = self.image.upgrade().filter(|_| running.is_empty()) {
+        if let Some(image) = self.ceph.image().filter(|_| running.is_empty()) {
             image.note_snapshot(false);
         }
         self.quiesces.ended.notify_all();
     }
 
     /// Answers a quiesce, and blocks until the snapshot has ended.
-    fn run_quiesce(&self, id: RequestId, image: Arc<Inner>) {
-        let quiesces = &self.quiesces;
+    fn run_quiesce(&self, id: RequestId, image: C::Image) {
+        let (quiesces, timeouts) = (&self.quiesces, &self.quiesces.timeouts);
         let _turn = quiesces.turn.lock();
         let (begun, notice) = (Instant::now(), quiesces.announce());
         let sequence = self.read_sequence();
-        let is_prepared = image.unsubmitted.wait(SNAPSHOT_FLUSH_TIMEOUT);
+        let is_prepared = image.unsubmitted().wait(timeouts.flush);
         let held = Instant::now();
         let result = if is_prepared { self.hold_and_flush(&image, begun, sequence) } else { refuse(&image) };
         drop(image);
-        let _ = notice.recv_timeout(NOTICE_TIMEOUT.saturating_sub(begun.elapsed()));
+        let _ = notice.recv_timeout(timeouts.notice.saturating_sub(begun.elapsed()));
         quiesces.answer(id, result);
-        if !quiesces.wait_for_end(id, HOLD_TIMEOUT.saturating_sub(held.elapsed())) {
+        if !quiesces.wait_for_end(id, timeouts.hold.saturating_sub(held.elapsed())) {
             self.hold.relax();
-            quiesces.wait_for_end(id, UNQUIESCE_TIMEOUT);
+            quiesces.wait_for_end(id, timeouts.unquiesce);
             quiesces.running.lock().remove(&id);
         }
         // librbd announces a snapshot only after its end, and only if it has succeeded.
         let announce = || {
-            let (pool, header) = (self.pool.clone(), Image::header_object_of(&self.image_id));
-            self.runtime.spawn(async move { pool.notify(&header, Bytes::new(), Duration::ZERO).await });
+            let ceph = self.ceph.clone();
+            self.runtime.spawn(async move { ceph.announce().await });
         };
-        self.hold.end(announce, ANNOUNCEMENT_TIMEOUT);
+        self.hold.end(announce, timeouts.announcement);
     }
 
-    /// Reads the header's snapshot sequence. Blocks for up to [`SEQUENCE_TIMEOUT`].
+    /// Reads the header's snapshot sequence. Blocks for up to [`Timeouts::sequence`].
     fn read_sequence(&self) -> Option<u64> {
-        let (pool, id, (sender, read)) = (self.pool.clone(), self.image_id.clone(), mpsc::sync_channel(1));
-        self.runtime.spawn(async move { sender.try_send(pool.snapshot_sequence(&id).await).is_ok() });
-        read.recv_timeout(SEQUENCE_TIMEOUT).ok()?.ok().filter(|sequence| *sequence != u64::MAX)
+        let (ceph, (sender, read)) = (self.ceph.clone(), mpsc::sync_channel(1));
+        self.runtime.spawn(async move { sender.try_send(ceph.snapshot_sequence().await).is_ok() });
+        read.recv_timeout(self.quiesces.timeouts.sequence).ok()?.ok().filter(|sequence| *sequence != u64::MAX)
     }
 
     /// Tells the write hold that librbd has ended its refreshes for the first `announcements`.
     pub(crate) fn note_refresh(self: Arc<Self>, announcements: u64) {
         self.runtime.clone().spawn(async move {
-            if let Ok(sequence) = self.pool.snapshot_sequence(&self.image_id).await {
+            if let Ok(sequence) = self.ceph.snapshot_sequence().await {
                 // The release submits the held writes, which may block.
                 reaper::run(move || self.hold.note_refresh(announcements, sequence));
             }
@@ -199,14 +216,15 @@ impl HeaderWatch {
     }
 
     /// Waits for the writes that have been submitted, and returns the result of the quiesce.
-    fn hold_and_flush(&self, image: &Arc<Inner>, begun: Instant, sequence: Option<u64>) -> c_int {
-        let remaining = || SNAPSHOT_FLUSH_TIMEOUT.saturating_sub(begun.elapsed());
+    fn hold_and_flush(&self, image: &C::Image, begun: Instant, sequence: Option<u64>) -> c_int {
+        let timeouts = &self.quiesces.timeouts;
+        let remaining = || timeouts.flush.saturating_sub(begun.elapsed());
         self.hold.begin(sequence);
-        let flushed = match start_flush(image) {
+        let flushed = match image.start_flush() {
             Ok(flushed) => flushed,
             Err(rc) => return rc,
         };
-        let is_flushed = flushed.recv_timeout(HOLD_TIMEOUT.min(remaining())).is_ok() || {
+        let is_flushed = flushed.recv_timeout(timeouts.hold.min(remaining())).is_ok() || {
             self.hold.relax();
             flushed.recv_timeout(remaining()).is_ok()
         };
@@ -214,45 +232,8 @@ impl HeaderWatch {
     }
 }
 
-/// The argument of [`on_flushed`]. It keeps the image open while the flush is in flight.
-type Flush = (mpsc::SyncSender<()>, Arc<Inner>);
-
-/// Submits a flush. The returned channel gets a message at its end.
-fn start_flush(image: &Arc<Inner>) -> Result<mpsc::Receiver<()>, c_int> {
-    let (sender, flushed) = mpsc::sync_channel(1);
-    let arg = Box::into_raw(Box::<Flush>::new((sender, image.clone())));
-    let mut completion: sys::rbd_completion_t = std::ptr::null_mut();
-    // SAFETY: the handle is live. The callback runs once and takes ownership of `arg` and of the completion, unless librbd
-    // rejects a call.
-    unsafe {
-        let mut rc = sys::rbd_aio_create_completion(arg.cast(), Some(on_flushed), &mut completion);
-        if rc == 0 {
-            rc = sys::rbd_aio_flush(image.raw(), completion);
-            if rc != 0 {
-                sys::rbd_aio_release(completion);
-            }
-        }
-        if rc != 0 {
-            drop(Box::from_raw(arg));
-            return Err(rc);
-        }
-    }
-    Ok(flushed)
-}
-
-fn refuse(image: &Inner) -> c_int {
+fn refuse(image: &impl OpenImage) -> c_int {
     tracing::warn!(image = image.name(), "snapshot refused: earlier writes have not completed");
     // Another client would take ETIMEDOUT for a lost request, repeat it, and get the stored result again for ever.
     -libc::EBUSY
-}
-
-/// The result is ignored: a flush fails if the lock is lost, and then no earlier write can land any more.
-extern "C" fn on_flushed(completion: sys::rbd_completion_t, arg: *mut c_void) {
-    // SAFETY: `completion` is live during its callback and is released once, here. `arg` is the box that `flush` leaked.
-    let flush = unsafe {
-        sys::rbd_aio_release(completion);
-        Box::from_raw(arg.cast::<Flush>())
-    };
-    // The quiesce may have timed out.
-    let _ = flush.0.try_send(());
 }

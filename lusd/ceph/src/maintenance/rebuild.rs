@@ -18,11 +18,10 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use crate::maintenance::data_objects::DataObjects;
-use crate::maintenance::notification::RequestId;
-use crate::maintenance::preparations::{Preparation, Preparations};
-use crate::rbd::object_map::map_name;
-use crate::{Layout, Pool, Result};
+use super::ceph::Ceph;
+use super::notification::RequestId;
+use super::preparations::{Preparation, Preparations};
+use crate::{Layout, Result};
 
 #[derive(Default)]
 struct State {
@@ -38,9 +37,8 @@ struct State {
 }
 
 /// The rebuilds that may be running in one handle.
-pub(crate) struct Rebuilds {
-    pool: Pool,
-    image_id: String,
+pub(crate) struct Rebuilds<C> {
+    ceph: C,
     layout: Layout,
     /// Whether `state` has a request or a gap.
     may_be_running: AtomicBool,
@@ -48,10 +46,10 @@ pub(crate) struct Rebuilds {
     checks: Arc<Preparations>,
 }
 
-impl Rebuilds {
-    pub(crate) fn new(pool: Pool, image_id: String, layout: Layout) -> Self {
+impl<C: Ceph> Rebuilds<C> {
+    pub(crate) fn new(ceph: C, layout: Layout) -> Self {
         let (may_be_running, state, checks) = Default::default();
-        Self { pool, image_id, layout, may_be_running, state, checks }
+        Self { ceph, layout, may_be_running, state, checks }
     }
 
     #[inline]
@@ -100,7 +98,7 @@ impl Rebuilds {
 
     /// Remembers which snapshots are older than the rebuild.
     pub(crate) async fn note_snapshots(&self) -> Result<()> {
-        let sequence = self.pool.snapshot_sequence(&self.image_id).await?;
+        let sequence = self.ceph.snapshot_sequence().await?;
         self.update(|state| state.snapshot_sequence = state.snapshot_sequence.or(Some(sequence)));
         Ok(())
     }
@@ -119,11 +117,11 @@ impl Rebuilds {
     pub(crate) async fn check(&self, range: Range<u64>) -> Result<()> {
         let objects = self.layout.objects_of(range);
         self.update(|state| state.changed.extend(objects.clone()));
-        let unlisted = self.pool.unchanged_objects(&map_name(&self.image_id, None), objects).await?;
+        let unlisted = self.ceph.unchanged_objects(objects).await?;
         if unlisted.is_empty() {
             return Ok(());
         }
-        DataObjects::of(&self.pool, &self.image_id).await?.mark_existing(unlisted).await.map(drop)
+        self.ceph.mark_existing(unlisted).await
     }
 
     /// Corrects the stored maps after librbd may have saved its copy.
@@ -133,13 +131,12 @@ impl Rebuilds {
             (state.changed.clone(), state.met_flatten, state.snapshot_sequence)
         };
         if met_flatten {
-            self.pool.list_existing_objects(&self.image_id, |_, _| ()).await?;
+            self.ceph.list_existing_objects().await?;
         }
-        self.pool.mark_clean_objects_changed(&map_name(&self.image_id, None), &changed).await?;
-        for snapshot in self.pool.snapshot_entries(&self.image_id).await? {
-            if sequence.is_some_and(|sequence| snapshot.id > sequence) {
-                let map = map_name(&self.image_id, Some(snapshot.id));
-                self.pool.mark_clean_objects_changed(&map, &changed).await?;
+        self.ceph.mark_clean_objects_changed(None, &changed).await?;
+        for id in self.ceph.snapshot_ids().await? {
+            if sequence.is_some_and(|sequence| id > sequence) {
+                self.ceph.mark_clean_objects_changed(Some(id), &changed).await?;
             }
         }
         Ok(())
