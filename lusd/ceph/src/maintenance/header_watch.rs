@@ -123,8 +123,8 @@ impl<C: Ceph> HeaderWatch<C> {
             Notification::Quiesce(id) => self.quiesce(id, notify),
             Notification::Unquiesce(id) => self.unquiesce(id),
             Notification::Request(kind, id) => self.handle_request(kind, id, notify),
-            Notification::Progress(id) if is_own && self.kind_of(id).is_none() => {
-                self.rebuilds.note_unknown(id)
+            Notification::Progress(id) if is_own && self.may_be_rebuild(id) => {
+                self.rebuilds.note_progress(id)
             }
             // librbd reports the end of a rebuild only after this acknowledgement.
             Notification::HeaderUpdate if is_own && self.rebuilds.may_be_running() => {
@@ -154,6 +154,10 @@ impl<C: Ceph> HeaderWatch<C> {
 
     fn kind_of(&self, id: RequestId) -> Option<Maintenance> {
         self.requests.lock().iter().find(|(_, known)| **known == id).map(|(kind, _)| *kind)
+    }
+
+    fn may_be_rebuild(&self, id: RequestId) -> bool {
+        matches!(self.kind_of(id), None | Some(Maintenance::Rebuild | Maintenance::Interrupted))
     }
 
     fn handle_request(self: Arc<Self>, kind: Maintenance, id: RequestId, notify: C::Notify) {

@@ -87,8 +87,8 @@ impl<C: Ceph> Rebuilds<C> {
         self.update(|state| state.gaps -= 1);
     }
 
-    /// Records the progress of an operation whose request was not seen. After a gap it counts as a rebuild.
-    pub(crate) fn note_unknown(&self, id: RequestId) {
+    /// Records the progress of an operation that may be a rebuild. After a gap it counts as one.
+    pub(crate) fn note_progress(&self, id: RequestId) {
         self.update(|state| state.requests.extend((state.gaps > 0).then_some(id)));
     }
 

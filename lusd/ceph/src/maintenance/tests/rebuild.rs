@@ -165,3 +165,21 @@ async fn progress_of_an_unknown_operation_of_the_owner_counts_as_a_rebuild_after
         assert!(!watch.rebuilds.may_be_running());
     }
 }
+
+/// A requester does not repeat its request while it sees progress.
+#[tokio::test(start_paused = true)]
+async fn rebuild_that_was_requested_before_a_lost_watch_is_checked_until_it_completes() {
+    for (op, result) in [(REBUILD, 0), (COMPLETE, -libc::ERESTART)] {
+        let (ceph, watch) = start_owner().await;
+        ceph.send_with(CLIENT, op, CLIENT, result);
+        ceph.lose_watch();
+        for _ in 0..10 {
+            sleep(Duration::from_secs(9)).await;
+            ceph.report(PROGRESS, CLIENT);
+            assert!(watch.rebuilds.may_be_running(), "{op}");
+        }
+        ceph.report(COMPLETE, CLIENT);
+        ceph.settle().await;
+        assert!(!watch.rebuilds.may_be_running());
+    }
+}
