@@ -163,6 +163,18 @@ fn slow_snapshot_holds_writes_only_while_a_refresh_may_overlap_its_entry() {
 }
 
 #[test]
+fn no_refresh_counts_as_harmless_if_the_header_has_no_snapshot_sequence() {
+    let Fixture { ceph, watch, .. } = &Fixture::new(Timeouts { hold: ZERO, announcement: ZERO, ..PATIENT });
+    ceph.state().snapshots = vec![u64::MAX];
+    write_at_flush(watch);
+    ceph.request(QUIESCE, CLIENT);
+    ceph.expect(&["read sequence", "flush", "answer 0", "write"]);
+    watch.hold.note_announcement();
+    watch.hold.note_refresh(1, u64::MAX);
+    assert!(watch.hold.is_active());
+}
+
+#[test]
 fn writes_wait_for_a_new_announcement_if_a_refresh_may_have_overlapped_the_snapshot() {
     // Without an end, the requester has died.
     let Fixture { ceph, watch, .. } = &Fixture::new(Timeouts { hold: ZERO, unquiesce: ZERO, ..PATIENT });
