@@ -500,10 +500,20 @@ fn silent_connection_delays_its_session_briefly_and_is_reported() {
 #[test]
 fn host_that_closes_a_connection_or_falls_silent_on_all_is_not_reported() {
     let gateway = start_with_pings();
+    let connections = || gateway.service.tasks.sessions.connections();
     let mut a = leading(&gateway);
     drop(join(&gateway, &a, 1).unwrap());
     stay(&mut a, 2);
+    assert_eq!((connections(), health_codes(&gateway)), (1, vec![]));
+
+    // The second connection falls silent earlier, so it times out while the first is still open.
     let _silent = join(&gateway, &a, 2).unwrap();
+    stay(&mut a, 2);
+    assert_eq!(connections(), 2);
     clock::coarsely(|| clock::pass(Duration::from_secs(10)));
-    assert_eq!(health_codes(&gateway), [""; 0]);
+    assert_eq!((connections(), health_codes(&gateway)), (1, vec![]));
+
+    // Only the host's silence has kept that timeout from being reported.
+    stay(&mut a, 2);
+    assert_eq!(health_codes(&gateway), ["LUS_HOST_CONNECTION"]);
 }

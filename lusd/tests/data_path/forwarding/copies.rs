@@ -610,24 +610,28 @@ fn copy_waits_while_the_owner_of_its_destination_is_cut_off() {
     fixture.host.answer(tag).good();
 }
 
+/// A copy on a held disk keeps its buffer. A copy on another disk has nothing but memory to wait for.
 #[test]
 fn copies_wait_for_memory() {
-    let mut limits = real_limits();
-    limits.buffers.connection = 2 << 20;
-    let Fixture { cluster, other: host, .. } = &mut Fixture::new(&limits);
-    host.run(&write(1000, 1)).good();
-    let held = cluster.gateways[0].runtime.block_on(cluster.units[0].gate.quiesce());
-    let units = [&*cluster.units[0]; 2];
-    let tags = [0, 8, 16, 24, 32, 40].map(|to| {
-        let mut command = copy(&units, &[(8, 1000, to)]);
+    for (memory, waits) in [(2 << 20, true), (32 << 20, false)] {
+        let mut limits = real_limits();
+        limits.buffers.connection = memory;
+        let Fixture { cluster, second, host, .. } = &mut Fixture::new(&limits);
+        host.run(&write(1000, 2)).good();
+        let held = cluster.gateways[0].runtime.block_on(cluster.units[0].gate.quiesce());
+        // Both copies are sent to disk 1, so its owner runs them with the memory of one connection.
+        let first = host.submit(&copy(&[&*cluster.units[1]; 2], &[(8, 1000, 0)]).on(1));
+        host.assert_stays_quiet();
+        let mut command = copy(&[&*second[1]; 2], &[(8, 0, 8)]).on(1);
         // Each copy needs a list identifier of its own.
-        command.data[0] = to as u8;
-        host.submit(&command)
-    });
-    stay(host, 5);
-    drop(held);
-    for tag in tags {
-        host.answer(tag).good();
+        command.data[0] += 1;
+        let next = host.submit(&command);
+        stay(host, 5);
+        assert_eq!(host.is_outstanding(next), waits, "with {memory} bytes");
+        drop(held);
+        host.answer(first).good();
+        host.answer(next).good();
+        assert!(host.run(&Command::read(0, 8)).good().data == pattern(2, 4096));
+        assert!(host.run(&Command::read(8, 8).on(1)).good().data == pattern(1, 4096));
     }
-    assert!(host.run(&Command::read(0, 48)).good().data == pattern(1, 4096).repeat(6));
 }
