@@ -32,6 +32,7 @@ CONTAINED = """
     tools/lib/step-times.json tools/lib/third_party.py
 
     qa/bench/* qa/ceph-bugs qa/checks/* qa/fresh qa/fuzz/* qa/interfaces/* qa/load/* qa/lus/* qa/micro/* qa/released/* qa/run qa/simulate
+    qa/mutants qa/lib/mutation/*
     qa/suites/lus/* qa/tasks/* qa/workunits/*
     qa/clients/crash_librbd.c qa/clients/fast_clock.c qa/clients/hang_open.c qa/clients/kill_after_prepare.c qa/clients/nbd_server.c qa/clients/session.c
     qa/clients/hang_map.c qa/clients/pause_snapshot.c
