@@ -1,6 +1,6 @@
 //! Elects the next leader among the linked daemons ([`lusd_raft`]). Votes are carried in heartbeats.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use lus_map::{Epoch, InstanceKey, LusMap};
 use lusd_raft::{Elector, Envelope};
@@ -29,7 +29,13 @@ impl Ballots {
     /// Sets the voters to all daemons that are up in the map and accept connections from other daemons.
     pub fn follow(&mut self, map: &LusMap) {
         let voters = map.daemons().filter(|daemon| daemon.state.is_up() && daemon.peer.is_some());
-        self.elector.follow(voters.map(|daemon| daemon.up_from.0).collect());
+        self.set_voters(voters.map(|daemon| daemon.up_from.0).collect());
+    }
+
+    fn set_voters(&mut self, voters: BTreeSet<u64>) {
+        // No heartbeat takes the messages for an instance that has ended.
+        self.waiting.retain(|to, _| voters.contains(to));
+        self.elector.follow(voters);
     }
 
     /// Advances the election by one heartbeat interval. `abstains` is true if this daemon cannot act as leader, and so
@@ -69,5 +75,22 @@ impl Ballots {
             }
         }
         urgent
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn messages_for_an_instance_are_dropped_when_it_ends() {
+        let mut ballots = Ballots::new(&InstanceKey { id: "a".parse().unwrap(), up_from: Epoch(1) });
+        ballots.set_voters([1, 2, 3].into());
+        for _ in 0..100 {
+            ballots.tick(false);
+        }
+        assert_eq!(Vec::from_iter(ballots.waiting.keys()), [&2, &3]);
+        ballots.set_voters([1, 2, 4].into());
+        assert_eq!(Vec::from_iter(ballots.waiting.keys()), [&2]);
     }
 }
