@@ -48,6 +48,10 @@ impl PeerRouter for MapRouter {
         owner.is_some_and(|owner| connectivity.is_partitioned(&map, &self.me, &owner.key()))
     }
 
+    fn is_removed(&self, unit: &LuId) -> bool {
+        self.maps.borrow().lu(unit).is_none()
+    }
+
     fn ignores_confirmed_flag(&self, daemon: &InstanceKey) -> bool {
         let map = self.maps.borrow();
         map.instance(&daemon.id, daemon.up_from).is_none_or(|daemon| daemon.writer < WRITE_HISTORY_WRITER)

@@ -233,7 +233,15 @@ impl Forwarder {
     }
 
     fn owner_cache(&self, unit: &LuId) -> Rc<OwnerCache> {
-        self.owners.borrow_mut().entry(*unit).or_default().clone()
+        let mut owners = self.owners.borrow_mut();
+        if let Some(cache) = owners.get(unit) {
+            return cache.clone();
+        }
+        // A session can outlive any number of LUs, so prune the table before it grows.
+        if owners.len() == owners.capacity() {
+            owners.retain(|unit, cache| Rc::strong_count(cache) > 1 || !self.router.is_removed(unit));
+        }
+        owners.entry(*unit).or_default().clone()
     }
 
     /// Returns a guard that keeps the peer sessions open while an EXTENDED COPY runs.
@@ -762,6 +770,8 @@ mod tests {
     use crate::forward::router::{Connecting, PeerRouter};
     use crate::forward::wire::new_copy_isid;
 
+    const FIRST_REMOVED_LU: u128 = 100;
+
     struct NoPeers;
 
     impl PeerRouter for NoPeers {
@@ -775,6 +785,10 @@ mod tests {
 
         fn is_partitioned(&self, _: &LuId) -> bool {
             false
+        }
+
+        fn is_removed(&self, unit: &LuId) -> bool {
+            unit.0.as_u128() >= FIRST_REMOVED_LU
         }
 
         fn connect(&self, _: &InstanceKey) -> Connecting {
@@ -797,6 +811,21 @@ mod tests {
             lookups.truncate(count);
             assert_eq!(retry_delay().as_millis(), expected_ms);
         }
+    }
+
+    #[test]
+    fn forwarder_forgets_the_owners_of_removed_lus_that_no_command_uses() {
+        let open: OpenPeerSession = |_, _, _, _| unreachable!("there is no other daemon");
+        let forwarder = Forwarder::new(Arc::new(NoPeers), open, String::new(), [0; 6], String::new(), None);
+        let lu = |number| LuId(uuid::Uuid::from_u128(number));
+        let owner = InstanceKey { id: "a".parse().unwrap(), up_from: lus_map::Epoch(1) };
+        let in_use = forwarder.owner_cache(&lu(FIRST_REMOVED_LU));
+        for number in FIRST_REMOVED_LU - 1..10_000 {
+            forwarder.owner_cache(&lu(number)).owner.replace(Some(owner.clone()));
+        }
+        assert!(forwarder.owners.borrow().len() < 10);
+        assert!(!forwarder.is_owner_unknown(&lu(FIRST_REMOVED_LU - 1)));
+        assert!(Rc::ptr_eq(&in_use, &forwarder.owner_cache(&lu(FIRST_REMOVED_LU))));
     }
 
     #[test]

@@ -19,6 +19,10 @@ pub trait PeerRouter: Send + Sync {
     fn is_up(&self, daemon: &InstanceKey) -> bool;
     /// Returns true if the owner of `unit` is alive and reachable by others, but not by this daemon.
     fn is_partitioned(&self, unit: &LuId) -> bool;
+    /// Returns true if `unit` has been removed from the cluster.
+    fn is_removed(&self, _unit: &LuId) -> bool {
+        false
+    }
     /// Returns true if `daemon` is too old to know [`is_confirmed`](super::ForwardHeader::is_confirmed).
     fn ignores_confirmed_flag(&self, _daemon: &InstanceKey) -> bool {
         false
