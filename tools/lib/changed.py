@@ -37,7 +37,7 @@ CONTAINED = """
     qa/clients/crash_librbd.c qa/clients/fast_clock.c qa/clients/hang_open.c qa/clients/kill_after_prepare.c qa/clients/nbd_server.c qa/clients/session.c
     qa/clients/hang_map.c qa/clients/pause_snapshot.c
     qa/lib/admin_model/* qa/lib/cephadm_lab/* qa/lib/cut_off/* qa/lib/differential/* qa/lib/host_test/* qa/lib/no_retry/* qa/lib/nvme_linux/*
-    qa/lib/outages/* qa/lib/placement/* qa/lib/san_boot/* qa/lib/stretch/* qa/lib/teuth/*
+    qa/lib/growth/* qa/lib/outages/* qa/lib/placement/* qa/lib/san_boot/* qa/lib/stretch/* qa/lib/teuth/*
     qa/lib/admin.py qa/lib/build-released qa/lib/crashing.py qa/lib/health_checks/health_inventory.py qa/lib/health_checks/health_scenarios.py
     qa/lib/initiator.py qa/lib/late_write.py qa/lib/manual/production_guide.py qa/lib/mixed_versions.py qa/lib/native* qa/lib/nvme_host.py
     qa/lib/portals/portal_switch.py qa/lib/portals/portal_testbed.py qa/lib/released_state.py qa/lib/slow_relay.py qa/lib/spec_samples.py

@@ -326,6 +326,7 @@ class Tiers:
         commands = {
             "fuzz": (QA / "fuzz" / "run", "--seconds", "900"),
             "churn": (QA / "bench" / "many", "--churn", "3600", "--churn-pause", "3"),
+            "growth": (QA / "bench" / "soak",),
             "demo on a bare Debian": (QA / "fresh", "tools/vstart demo"),
             **{f"client {name}": (QA / "clients" / "prove", name) for name in ("qemu", "fio-verify", "durability", "multipath", "stale")},
         }
