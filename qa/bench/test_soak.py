@@ -78,7 +78,7 @@ class GrowthByDesign(unittest.TestCase):
     def test_growth_without_its_event_is_a_leak(self):
         figure = Figure("x", event="snapshot", rate_max=3)
         self.assertEqual(judge(figure, lambda at: at), verdicts.Verdict("+399 without any snapshot", is_leak=True))
-        self.assertFalse(judge(figure, lambda at: 5).is_leak)
+        self.assertEqual(judge(figure, lambda at: 5), verdicts.Verdict("does not grow"))
 
 
 def run(values=lambda at: {}, up_from=lambda at: 1, count=COUNT, events_at=events):

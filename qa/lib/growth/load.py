@@ -1,5 +1,6 @@
 """The verified load that runs throughout: about 40 small commands a second, from hosts with and without multipath."""
 
+import collections
 import contextlib
 import itertools
 import os
@@ -79,7 +80,7 @@ class _NvmeHost(hosts.Host):
 
 @contextlib.contextmanager
 def running(cluster: clusters.Cluster, floating_portal: str, log: pathlib.Path, seed: int) -> Iterator[Callable[[], None]]:
-    """Yields a function that fails unless every host still works. The iSCSI hosts verify all their blocks at the end."""
+    """Yields a function that fails once for each host that has stopped working. The iSCSI hosts verify all their blocks at the end."""
     multipath = local_client.Host("multipath", log)
     where = [",".join(cluster.portals), TARGET, ",".join(map(str, range(len(ISCSI_DISKS)))), str(log)]
     writer = multipath.begin(["write", *where, *WRITER_OPTIONS, *TIMEOUTS, "--seed", str(seed)])
@@ -87,12 +88,19 @@ def running(cluster: clusters.Cluster, floating_portal: str, log: pathlib.Path, 
     qemu = single_path.Host("QEMU", qa.spawn(single_path.command(options), stdin=subprocess.PIPE, stdout=subprocess.PIPE))
     nvme = [_NvmeHost(nvme_portals(cluster), disk) for disk in range(len(NVME_DISKS))]
 
-    def check() -> None:
+    def check_writer() -> None:
         if writer.ended():
             raise qa.Failed(f"the multipath host has ended: {writer.result()}")
-        qemu.await_progress()
+
+    working = collections.deque([check_writer, qemu.await_progress, *(host.await_progress for host in nvme)])
+
+    def check() -> None:
+        # A host that has failed leaves the queue.
+        for _ in range(len(working)):
+            check_host = working.popleft()
+            check_host()
+            working.append(check_host)
         for host in nvme:
-            host.await_progress()
             host.fail_back.set()
 
     with contextlib.ExitStack() as stack:

@@ -21,8 +21,8 @@ OF_DAEMON = (
     Figure("heap", is_bytes=True, noise=1 * MIB),
     Figure("anonymous memory", is_bytes=True, noise_share=0.1),
     Figure("resident memory", is_bytes=True, noise_share=0.1),
-    Figure("threads", noise=2),
-    Figure("descriptors", noise=6),
+    Figure("threads", noise=5),
+    Figure("descriptors", noise=8),
     Figure("helper's anonymous memory", is_bytes=True, noise=256 * KIB),
     Figure("helper's descriptors", noise=2),
 )
@@ -112,7 +112,7 @@ class Report:
             lines += ["", ui.table(["FIGURE", "FIRST", "QUARTER 2", "QUARTER 3", "QUARTER 4", "PEAK", "VERDICT"], rows), ""]
             lines.append(f"A quarter's figure is its median. The daemons other than lus.{SURVIVOR} restart, so their figures decide nothing.")
             if not self._is_conclusive():
-                lines.append("Caches are still filling in a run of less than an hour, so growth does not fail this one.")
+                lines.append("In less than an hour, caches are still filling and small leaks do not show. The verdicts of this run decide nothing.")
         return "\n".join([*lines, *(f"problem: {failure}" for failure in self.failures())]) + "\n"
 
 

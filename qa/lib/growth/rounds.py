@@ -87,8 +87,6 @@ class _Thrasher(thrash.Thrasher):
 
 
 class Rounds:
-    """Each round ends with the same disks on the same daemons, so that the samples are comparable."""
-
     def __init__(self, cluster: clusters.Cluster, floating_address: str, seed: int, events: collections.Counter[str]) -> None:
         self._daemons, self._address, self._events = _Daemons(cluster), floating_address, events
         cluster.lus("target", "create", TARGET)
@@ -98,6 +96,7 @@ class Rounds:
         self._restore_placement()
 
     def run(self) -> None:
+        """Injects one round of faults, and waits until the cluster has recovered."""
         self._events["round"] += 1
         instances = {id_: self._daemons.up_from(id_) for id_ in self._daemons.ids()}
         done, commands = threading.Event(), concurrent.futures.Future[None]()
@@ -109,14 +108,17 @@ class Rounds:
         finally:
             done.set()
         commands.result()
-        self._administrator.remove()
-        self._administrator.sizes.clear()
-        self._administrator.mapped.clear()
-        self._restore_placement()
         for id_, before in instances.items():
             if self._daemons.up_from(id_) != before:
                 self._events["restart"] += 1
                 self._events["crash"] += f"lus.{id_} restarted" not in injected
+
+    def clean_up(self) -> None:
+        """Returns to the same disks on the same daemons, so that the samples are comparable."""
+        self._administrator.remove()
+        self._administrator.sizes.clear()
+        self._administrator.mapped.clear()
+        self._restore_placement()
 
     def _administer(self, done: threading.Event, outcome: "concurrent.futures.Future[None]") -> None:
         try:

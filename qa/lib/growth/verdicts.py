@@ -101,6 +101,8 @@ def _judge_rate(figure: Figure, rate_max: float, first: Sample, last: Sample) ->
     rise = last.values[figure.name] - first.values[figure.name]
     count = last.events.get(figure.event, 0) - first.events.get(figure.event, 0)
     is_leak = rise > rate_max * count + figure.noise
+    if rise <= 0:
+        return Verdict("does not grow")
     if not count:
         return Verdict(f"{figure.show(rise, '+')} without any {figure.event}", is_leak)
     text = f"grows by {figure.show(rise / count)} for each {figure.event}"
