@@ -75,9 +75,9 @@ int rbd_open_by_id(rados_ioctx_t pool, const char *id, rbd_image_t *image, const
 	return result;
 }
 
-int rbd_aio_write(rbd_image_t image, uint64_t offset, size_t bytes, const char *data, rbd_completion_t completion)
+int rbd_aio_write2(rbd_image_t image, uint64_t offset, size_t bytes, const char *data, rbd_completion_t completion, int flags)
 {
-	typeof(rbd_aio_write) *real = dlsym(RTLD_NEXT, "rbd_aio_write");
+	typeof(rbd_aio_write2) *real = dlsym(RTLD_NEXT, "rbd_aio_write2");
 	pthread_t thread;
 
 	if (asks_for(data, "crash-call"))
@@ -103,7 +103,7 @@ int rbd_aio_write(rbd_image_t image, uint64_t offset, size_t bytes, const char *
 
 		allocate(SIZE_MAX / 4);
 	}
-	return real(image, offset, bytes, data, completion);
+	return real(image, offset, bytes, data, completion, flags);
 }
 
 int rbd_diff_iterate2(rbd_image_t image, const char *since, uint64_t offset, uint64_t bytes, uint8_t with_parent, uint8_t whole,

@@ -23,6 +23,7 @@ use crate::{
     rados::options::{DEFAULTS, IMAGE_SAFETY, JOURNAL_PAYLOAD, MISSING_IN_OLD_RELEASES, THROTTLES},
     rados::pending::Pending,
     rados::pool_limit::{Service, blocking, blocking_with, permit},
+    rbd::scheduler,
     reaper,
 };
 
@@ -171,6 +172,7 @@ impl Cluster {
         if options.for_images {
             // Check after connecting, when the monitors' configuration has been applied too.
             require_safe(handle.0)?;
+            replace_default(&handle, scheduler::MAX_DELAY)?;
         }
         let address = address(&handle)?;
         let fsid = fsid(&handle)?;
@@ -414,11 +416,17 @@ fn configure(handle: &Handle, options: &ClusterOptions) -> Result<()> {
             conf_set(handle, option, c"0")?;
         }
         conf_set(handle, JOURNAL_PAYLOAD.0, JOURNAL_PAYLOAD.1)?;
-        for (option, ceph_default, ours) in DEFAULTS {
-            if conf_get(handle.0, option).is_ok_and(|found| found == ceph_default) {
-                conf_set(handle, option, ours)?;
-            }
+        for default in DEFAULTS {
+            replace_default(handle, default)?;
         }
+    }
+    Ok(())
+}
+
+/// Sets an option to our default, if it has Ceph's.
+fn replace_default(handle: &Handle, (option, ceph_default, ours): (&str, &str, &CStr)) -> Result<()> {
+    if conf_get(handle.0, option).is_ok_and(|found| found == ceph_default) {
+        conf_set(handle, option, ours)?;
     }
     Ok(())
 }

@@ -20,6 +20,7 @@ use crate::{
     maintenance::preparations::{Preparation, Unsubmitted},
     rados::cluster::text,
     rados::pool_limit::blocking_in,
+    rbd::scheduler,
     reaper,
 };
 
@@ -83,6 +84,8 @@ pub(crate) struct Inner {
     data_pool_id: i64,
     /// The write bandwidth limit from RBD QoS, in bytes per second. See [`Image::rate_limit`].
     rate_limit: OnceLock<Option<u64>>,
+    /// Whether large writes get the hints of [`scheduler`].
+    separates_large_writes: AtomicBool,
     /// Number of extent queries in flight.
     pub(crate) extent_queries: Arc<AtomicU32>,
     mode: OpenMode,
@@ -212,6 +215,13 @@ impl Inner {
         self.size.load(Ordering::Relaxed)
     }
 
+    /// Returns the operation flags of a write.
+    #[inline]
+    pub(crate) fn write_flags(&self, offset: u64, len: u64) -> c_int {
+        let is_separated = self.separates_large_writes.load(Ordering::Relaxed);
+        if is_separated { scheduler::separating_flags(offset, len) } else { 0 }
+    }
+
     /// Updates the cached size from librbd. May block on the cluster, so it must not run on a librbd thread or in async
     /// code.
     pub(crate) fn update_size(&self) -> Result<()> {
@@ -248,6 +258,7 @@ impl Inner {
             layout: Layout { object_size: 0, stripe_unit: 0, stripe_count: 0 },
             data_pool_id: -1,
             rate_limit: OnceLock::new(),
+            separates_large_writes: AtomicBool::new(false),
             extent_queries: Arc::default(),
             mode,
             pool,
@@ -333,12 +344,15 @@ impl Image {
         self.with_options(&options)
     }
 
-    /// Completes an open: checks that a writable image has safe options, and notes its rate limit.
+    /// Completes an open: checks that a writable image has safe options, and notes those that affect its writes.
     fn with_options(self, options: &ImageOptions) -> Result<Image> {
         if self.mode() == OpenMode::ReadWrite {
             options.check()?;
         }
         self.inner.rate_limit.get_or_init(|| options.rate_limit());
+        let has_one_pool = self.inner.pool.as_ref().is_some_and(|pool| pool.id() == self.inner.data_pool_id);
+        let is_separating = has_one_pool && options.has_our_write_delay();
+        self.inner.separates_large_writes.store(is_separating, Ordering::Relaxed);
         Ok(self)
     }
 

@@ -12,6 +12,7 @@ use crate::rados::options::{IMAGE_SAFETY, JOURNAL_PAYLOAD};
 use crate::rados::pool_limit::blocking_in;
 use crate::rbd::header::OPTION_PREFIX;
 use crate::rbd::image::Inner;
+use crate::rbd::scheduler::{MAX_DELAY, MAX_DELAY_MS};
 use crate::{Error, ImageHeader, Pool, Result};
 
 /// Maximum number of options accepted from librbd's list (16.2 has about 64).
@@ -29,11 +30,11 @@ pub(crate) fn checked() -> impl Iterator<Item = &'static str> {
         .map(|(name, _)| name)
         .chain(RATE_LIMITS)
         .chain(OTHER_LIMITS)
-        .chain([JOURNAL_PAYLOAD.0])
+        .chain([JOURNAL_PAYLOAD.0, MAX_DELAY.0])
 }
 
-/// The librbd options that LUS checks (safety settings and QoS limits), each with its value and the level that sets it:
-/// client, pool or image.
+/// The librbd options that LUS checks (safety settings, QoS limits and the scheduler's delay), each with its value and
+/// the level that sets it: client, pool or image.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ImageOptions(BTreeMap<&'static str, (String, &'static str)>);
 
@@ -97,6 +98,11 @@ impl ImageOptions {
     pub fn has_qos_limit(&self) -> bool {
         let mut values = RATE_LIMITS.into_iter().chain(OTHER_LIMITS).filter_map(|name| self.0.get(name));
         values.any(|(value, _)| number(value) != Some(0))
+    }
+
+    /// Whether the scheduler's delay is the one that LUS sets by default.
+    pub(crate) fn has_our_write_delay(&self) -> bool {
+        self.0.get(MAX_DELAY.0).is_some_and(|(value, _)| number(value) == Some(MAX_DELAY_MS))
     }
 
     /// The limit on the size of the journal entries that a client for image I/O writes, in bytes, and the level that sets it.

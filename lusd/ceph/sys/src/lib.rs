@@ -38,6 +38,10 @@ pub const LIBRADOS_CREATE_IDEMPOTENT: c_int = 0;
 pub const LIBRADOS_CREATE_EXCLUSIVE: c_int = 1;
 /// `cmpxattr` and `omap_cmp`: the whole operation fails with ECANCELED unless the values are equal.
 pub const LIBRADOS_CMPXATTR_OP_EQ: c_int = 1;
+/// A hint that the object is accessed at random.
+pub const LIBRADOS_OP_FLAG_FADVISE_RANDOM: c_int = 4;
+/// A hint that the object is accessed sequentially.
+pub const LIBRADOS_OP_FLAG_FADVISE_SEQUENTIAL: c_int = 8;
 /// Orders a read with the writes to its object.
 pub const LIBRADOS_OPERATION_ORDER_READS_WRITES: c_int = 4;
 /// Sends an operation although its pool is full.
@@ -324,12 +328,13 @@ unsafe extern "C" {
         c: rbd_completion_t,
     ) -> c_int;
     pub fn rbd_aio_release(c: rbd_completion_t);
-    pub fn rbd_aio_write(
+    pub fn rbd_aio_write2(
         image: rbd_image_t,
         off: u64,
         len: size_t,
         buf: *const c_char,
         c: rbd_completion_t,
+        op_flags: c_int,
     ) -> c_int;
     pub fn rbd_aio_write_zeroes(
         image: rbd_image_t,
