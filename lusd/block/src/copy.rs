@@ -134,8 +134,8 @@ pub struct CopyJob<'a> {
     pub abort: &'a CopyAbort,
     /// The command's timestamps, and the counter values from its arrival that reveal a later reset or abort.
     pub entry: TaskStamp,
-    /// Tries to reserve the buffer memory for one chunk. Its size limits the chunks.
-    pub charge: &'a dyn Fn() -> Option<Charge>,
+    /// Tries to reserve the buffer memory for one chunk of the given bytes, or for a smaller one. Its size limits the chunks.
+    pub charge: &'a dyn Fn(usize) -> Option<Charge>,
     /// The age from which the host may have timed the copy out.
     pub stall_bound: Duration,
     /// Checks before each chunk whether the copy may continue; an error ends the copy. Must fail once the initiator is
@@ -188,7 +188,10 @@ impl CopyJob<'_> {
         units: &[Option<CopyTarget>],
         logical: &[Option<&LogicalUnit>],
     ) -> Result<(), Failure> {
-        let buffer = self.wait_for_memory().await?;
+        let steps = (0..copy.segments()).filter_map(|at| copy.segment(at, logical).ok().flatten());
+        let longest = steps.map(|step| step.from.len).max().unwrap_or(0).min(CHUNK_BYTES_MAX as u64);
+        let buffer =
+            self.wait_for_memory((longest as usize).max(1).next_multiple_of(CHUNK_BYTES_MIN)).await?;
         // The LUs that the copy has read and written. A repetition must not find other data in a source.
         let (mut read, mut written) = (BTreeSet::new(), BTreeSet::new());
         for at in 0..copy.segments() {
@@ -345,10 +348,10 @@ impl CopyJob<'_> {
         }
     }
 
-    async fn wait_for_memory(&self) -> Result<Charge, Failure> {
+    async fn wait_for_memory(&self, bytes: usize) -> Result<Charge, Failure> {
         let mut backoff = BACKOFF;
         loop {
-            if let Some(charge) = (self.charge)() {
+            if let Some(charge) = (self.charge)(bytes) {
                 return Ok(charge);
             }
             self.wait_for_initiator().await?;

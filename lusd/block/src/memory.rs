@@ -338,11 +338,15 @@ impl Share {
         Some(Charge { share: self.clone(), bytes, reserve: true, account: Account::Buffer })
     }
 
-    /// Returns true if the connection has used over a quarter of its limit for this Ceph pool, or the pool is low on
-    /// buffer memory.
+    /// Returns a quarter of the connection's limit for this Ceph pool.
+    pub fn ample_bytes(&self) -> usize {
+        self.limit / 4
+    }
+
+    /// Returns true if the connection has used more than [`Self::ample_bytes`], or the pool is low on buffer memory.
     pub fn is_scarce(&self) -> bool {
         let usage = self.usage();
-        usage.connection_buffers > self.limit / 4 || usage.is_tight()
+        usage.connection_buffers > self.ample_bytes() || usage.is_tight()
     }
 }
 

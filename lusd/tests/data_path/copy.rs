@@ -269,9 +269,9 @@ impl Backend for Logged {
 fn copy_reads_whole_objects_and_deallocates_their_zeroes_unless_the_disk_is_throttled() {
     const CAPACITY: u64 = 64 << 20;
     let (gateway, log, store) = (Gateway::start(limits(), 1), Log::default(), RamStore::new(CAPACITY));
-    let data = [pattern(1, 6 << 20), vec![0; 2 << 20]].concat();
+    let data = [pattern(1, 10 << 20), vec![0; 2 << 20]].concat();
     store.write(0, &data);
-    store.write(16 << 20, &vec![0xff; 8 << 20]);
+    store.write(16 << 20, &vec![0xff; 12 << 20]);
     let unit = gateway.unit(CAPACITY, BlockSize::B512, Logged(store, log.clone()));
     gateway.publish_luns(&[(0, &unit)]);
     let mut host = gateway.session();
@@ -281,9 +281,10 @@ fn copy_reads_whole_objects_and_deallocates_their_zeroes_unless_the_disk_is_thro
         log.lock().unwrap().clone()
     };
     // A copy to higher blocks of the same disk begins at the end.
-    let expected = [("read", 4, 4), ("write", 20, 2), ("zero", 22, 2), ("read", 0, 4), ("write", 16, 4)];
-    assert_eq!(operations(8 * 2048), expected);
+    let expected = [("read", 4, 8), ("write", 20, 6), ("zero", 26, 2), ("read", 0, 4), ("write", 16, 4)];
+    assert_eq!(operations(12 * 2048), expected);
     unit.set_limits(iops(100_000));
     assert_eq!(operations(2 * 2048), [("read", 1, 1), ("write", 17, 1), ("read", 0, 1), ("write", 16, 1)]);
-    assert!(host.run(&Command::read(16 * 2048, 8 * 2048)).good().data == data);
+    let copied = [16, 22].map(|mib| host.run(&Command::read(mib * 2048, 6 * 2048)).good().data.clone());
+    assert!(copied.concat() == data);
 }

@@ -212,6 +212,13 @@ pub(crate) fn session_over(relay: &Relay, keys: &str) -> Initiator {
 /// The blocks that a copy writes in one step.
 const CHUNK_BLOCKS: u32 = (lusd_block::copy::CHUNK_BYTES_MAX / 512) as u32;
 
+/// Writes `data` with one command for each chunk.
+fn write_chunks(host: &mut Initiator, start: u32, data: &[u8]) {
+    for (at, chunk) in data.chunks(CHUNK_BLOCKS as usize * 512).enumerate() {
+        host.run(&Command::write(start + at as u32 * CHUNK_BLOCKS, chunk)).good();
+    }
+}
+
 /// The owner executes the copy but is connected only to the forwarder, so the forwarder must detect that the host is
 /// silent.
 #[test]
@@ -220,7 +227,7 @@ fn forwarded_extended_copy_is_aborted_if_its_host_is_unreachable_past_the_stall_
     let relay = Relay::before(cluster.gateways[1].address);
     let mut host = session_over(&relay, "");
     let data = pattern(1, 2 * CHUNK_BLOCKS as usize * 512);
-    host.run(&Command::write(4 * CHUNK_BLOCKS, &data)).good();
+    write_chunks(&mut host, 4 * CHUNK_BLOCKS, &data);
     cluster.hang.begin(0..8 * 512);
     let copied = host
         .submit(&copy(&[&cluster.units[1]], &[(2 * CHUNK_BLOCKS as u16, 4 * u64::from(CHUNK_BLOCKS), 0)]));
@@ -274,7 +281,7 @@ fn copy_pauses_while_its_host_is_silent_and_completes_when_the_host_responds() {
     let relay = Relay::before(gateway.address);
     let mut host = session_over(&relay, "");
     let data = pattern(1, 2 * CHUNK_BLOCKS as usize * 512);
-    host.run(&Command::write(4 * CHUNK_BLOCKS, &data)).good();
+    write_chunks(&mut host, 4 * CHUNK_BLOCKS, &data);
     hanging.begin(0);
     let copied =
         host.submit(&copy(&[&hanging.unit], &[(2 * CHUNK_BLOCKS as u16, 4 * u64::from(CHUNK_BLOCKS), 0)]));
@@ -294,10 +301,9 @@ fn copy_pauses_while_its_host_is_silent_and_completes_when_the_host_responds() {
     );
     relay.restore();
     host.answer(copied).good();
-    assert!(
-        other.run(&Command::read(0, 2 * CHUNK_BLOCKS as u16)).good().data == data,
-        "the copy completes when the host responds again"
-    );
+    let copies =
+        [0, CHUNK_BLOCKS].map(|at| other.run(&Command::read(at, CHUNK_BLOCKS as u16)).good().data.clone());
+    assert!(copies.concat() == data, "the copy completes when the host responds again");
 }
 
 /// A network outage delays an LU reset past the stall bound. The host may have given up on it, so the target rejects

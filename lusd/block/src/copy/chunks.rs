@@ -2,12 +2,13 @@
 
 use bytes::Bytes;
 use lusd_sam::is_zero;
-use lusd_scsi::Range;
+use lusd_scsi::{MAX_TRANSFER_BYTES, Range};
 
 use crate::backend::Primitive;
 
-/// The most bytes that a copy reads at a time: one object of the default size.
-pub const CHUNK_BYTES_MAX: usize = 4 << 20;
+/// The most bytes that a copy reads at a time. The objects of a chunk share their round trips, so this is as much as one
+/// forwarded command can carry.
+pub const CHUNK_BYTES_MAX: usize = MAX_TRANSFER_BYTES as usize;
 /// Replaces [`CHUNK_BYTES_MAX`] while memory is scarce, and for a throttled LU. It is also the unit in which zeroes are
 /// detected.
 pub const CHUNK_BYTES_MIN: usize = 1 << 20;

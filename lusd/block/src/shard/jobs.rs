@@ -48,7 +48,7 @@ pub struct CopyRequest {
     /// Stops the copy when its task is aborted.
     pub abort: Rc<CopyAbort>,
     /// See [`CopyJob::charge`].
-    pub charge: Box<dyn Fn() -> Option<Charge>>,
+    pub charge: Box<dyn Fn(usize) -> Option<Charge>>,
 }
 
 impl Shard {

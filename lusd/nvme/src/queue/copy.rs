@@ -17,8 +17,8 @@ use super::{Namespaces, Queue};
 use crate::copy::{BOUNDARY_BYTES, Chunk, CopyCommand, Route, Step};
 use crate::{Status, translate};
 
-/// The most bytes of a chunk: one object of the default size.
-const CHUNK_BYTES_MAX: usize = 4 << 20;
+/// The most bytes of a chunk: as much as one read or write can carry. The objects of a chunk share their round trips.
+const CHUNK_BYTES_MAX: usize = 8 << 20;
 
 /// The limits that follow from a connection's buffer memory.
 #[derive(Clone, Copy, Debug)]
@@ -32,7 +32,7 @@ pub(super) struct CopyLimits {
 impl CopyLimits {
     pub(super) fn new(memory_bytes: usize) -> Self {
         let unit = BOUNDARY_BYTES as usize;
-        let chunk_bytes_max = (memory_bytes / 8 / unit * unit).clamp(unit, CHUNK_BYTES_MAX);
+        let chunk_bytes_max = (memory_bytes / 4 / unit * unit).clamp(unit, CHUNK_BYTES_MAX);
         Self {
             chunk_bytes_max: chunk_bytes_max as u32,
             route_bytes_max: chunk_bytes_max.max(memory_bytes / 2),

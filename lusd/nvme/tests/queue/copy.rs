@@ -97,10 +97,10 @@ fn copy(lba: u64, sources: &[Source]) -> Vec<Step> {
 #[test]
 fn copy_probes_the_end_of_each_namespace_and_then_takes_whole_objects() {
     let mib = u64::from(MIB);
-    let steps = copy(8 * mib, &[(2, 0, 6 * MIB)]);
-    assert_eq!(steps[..2], [(READ, 1, 14 * mib, 0), (READ, 2, 6 * mib, 0)]);
-    assert_eq!(steps[2..4], [(READ, 2, 0, 4 * MIB), (WRITE, 1, 8 * mib, 4 * MIB)]);
-    assert_eq!(steps[4..], [(READ, 2, 4 * mib, 2 * MIB), (WRITE, 1, 12 * mib, 2 * MIB)]);
+    let steps = copy(8 * mib, &[(2, 0, 10 * MIB)]);
+    assert_eq!(steps[..2], [(READ, 1, 18 * mib, 0), (READ, 2, 10 * mib, 0)]);
+    assert_eq!(steps[2..4], [(READ, 2, 0, 8 * MIB), (WRITE, 1, 8 * mib, 8 * MIB)]);
+    assert_eq!(steps[4..], [(READ, 2, 8 * mib, 2 * MIB), (WRITE, 1, 16 * mib, 2 * MIB)]);
 }
 
 #[test]
@@ -130,7 +130,7 @@ proptest! {
         ),
     ) {
         for (opcode, _, start, blocks) in copy(lba, &sources) {
-            prop_assert!(blocks <= 4 * MIB && (opcode == READ || start == lba || start % u64::from(MIB) == 0));
+            prop_assert!(blocks <= 8 * MIB && (opcode == READ || start == lba || start % u64::from(MIB) == 0));
         }
     }
 }

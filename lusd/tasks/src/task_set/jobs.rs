@@ -145,13 +145,18 @@ impl Jobs {
     }
 }
 
-/// Reserves the buffer of a copy between `units`. Large chunks save round trips, but would take memory from other
+/// Reserves up to `bytes` for the buffer of a copy between `units`. Large chunks save round trips, but would take memory from other
 /// commands, and would make the steps on a throttled LU long.
-fn charge_chunk<'a>(share: &Arc<Share>, mut units: impl Iterator<Item = &'a Unit>) -> Option<Charge> {
+fn charge_chunk<'a>(
+    share: &Arc<Share>,
+    bytes: usize,
+    mut units: impl Iterator<Item = &'a Unit>,
+) -> Option<Charge> {
     // An RBD rate limit lowers the limit of WRITE SAME.
     let is_throttled = units
         .any(|unit| unit.is_limited() || unit.scsi.limits().write_same_bytes_max < CHUNK_BYTES_MAX as u64);
-    let large = if is_throttled || share.is_scarce() { None } else { share.try_charge(CHUNK_BYTES_MAX) };
+    let bytes = bytes.min(share.ample_bytes() / CHUNK_BYTES_MIN * CHUNK_BYTES_MIN).max(CHUNK_BYTES_MIN);
+    let large = if is_throttled || share.is_scarce() { None } else { share.try_charge(bytes) };
     large.or_else(|| share.try_charge(CHUNK_BYTES_MIN))
 }
 
@@ -176,7 +181,7 @@ pub(super) fn start_copy(
     }
     let units: Vec<_> = copy.targets.iter().filter_map(lookup).map(|(_, slot)| slot.unit.clone()).collect();
     let share = Arc::clone(&cx.memory.of(unit.data_pool()));
-    let charge = Box::new(move || charge_chunk(&share, units.iter().map(|unit| &**unit)));
+    let charge = Box::new(move |bytes| charge_chunk(&share, bytes, units.iter().map(|unit| &**unit)));
     let addressed = unit.clone();
     let abort = CopyAbort::new(unit.clone(), cx.inbox, move || {
         matches!(may_start(&addressed, &nexus, stamp.arrival, None), Err(Denial::Aborted { .. }))
