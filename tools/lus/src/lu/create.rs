@@ -287,7 +287,10 @@ pub(crate) async fn foreign_locks(
     };
     let blocking = takeover::blocking_lock(session, image::locks(pool, image_id, map, None).await?).await;
     Ok(Vec::from_iter(blocking.map(|lock| {
-        format!("image {name} is in use by {lock}: it will be served once that client releases it")
+        format!(
+            "image {name} is in use by {lock}: it will be served once that client releases it. If that client is dead, run: {}",
+            command!("lus lu takeover {}", name)
+        )
     })))
 }
 

@@ -298,6 +298,7 @@ pub(super) fn plan(text: &str) -> Result<Plan, String> {
     if let Some(given) = config.discovery_auth.credentials() {
         plan.add_chap(Subject::Discovery, &given);
     }
+    plan.lio_device_names();
     Ok(plan.finish())
 }
 
@@ -600,7 +601,7 @@ mod tests {
             "\"controls\": {},\n            \"created\": \"2024/03/05 08:11",
             "\"controls\": {\"cmdsn_depth\": 8}, \"created\": \"",
         ));
-        for part in ["qfull_timeout=18", "cmdsn_depth=8", "only at 192.0.2.11, 192.0.2.12"] {
+        for part in ["qfull_timeout=18", "cmdsn_depth=8", "only at 192.0.2.11, 192.0.2.12", "scsi-1*"] {
             assert!(newest.contains(part), "{part}: {newest}");
         }
         assert!(changes(OLD).contains("only at 192.0.2.11, 192.0.2.12"));

@@ -280,6 +280,7 @@ pub(super) fn plan(text: &str) -> Result<Plan, String> {
         Some(None) => plan.lock_out(Subject::Discovery, "", "LIO required a secret but had none"),
         None => {}
     }
+    plan.lio_device_names();
     Ok(plan.finish())
 }
 
@@ -365,7 +366,7 @@ mod tests {
             plan.skipped
         );
         assert!(left[1].contains("reader"), "{left:?}");
-        assert_eq!(plan.changes, []);
+        assert!(matches!(&plan.changes[..], [names] if names.why.contains("scsi-1*")), "{:?}", plan.changes);
         assert!(matches!(plan.chap[&Subject::Discovery], ChapSetting::Kept { .. }));
         assert_eq!(plan.chap.values().filter(|login| **login == ChapSetting::LockedOut).count(), 1);
     }

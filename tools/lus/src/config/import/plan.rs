@@ -221,6 +221,17 @@ impl Plan {
         );
     }
 
+    /// Records that the disks lose the names that udev derives from LIO's T10 and vendor-specific designators.
+    pub(super) fn lio_device_names(&mut self) {
+        if !self.disks.is_empty() {
+            self.change(
+                "device names on Linux hosts",
+                "/dev/disk/by-id/scsi-0* and scsi-1* do not stay, nor does /dev/disk/by-path; \
+                 in /etc/fstab and elsewhere, use /dev/disk/by-id/wwn-* instead",
+            );
+        }
+    }
+
     /// Records settings of the old gateway, as `NAME=VALUE`, that LUS does not import.
     pub(super) fn settings(&mut self, of: String, settings: &[String]) {
         if !settings.is_empty() {

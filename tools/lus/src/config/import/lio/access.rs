@@ -283,7 +283,7 @@ mod tests {
         let reported = |portals| notes(&plan_of(&[with(group(Some(false), None), "portals", portals)]));
         assert!(reported(json!([{"ip_address": "192.0.2.1"}])).contains("only at 192.0.2.1"));
         assert!(reported(json!([])).contains("no portal"));
-        assert_eq!(reported(json!([{"ip_address": "[::0]"}])), "[] []");
+        assert!(!reported(json!([{"ip_address": "[::0]"}])).contains("portal"));
     }
 
     #[test]
