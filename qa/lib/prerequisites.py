@@ -41,6 +41,7 @@ EXTRA: dict[str, tuple[Group, ...]] = {
     "host-settings": (packages.VM,),
     "health-diagnoses": (_REST_API,),
     "host-test-linux": (packages.VM,),
+    "import-ceph-iscsi": (packages.VM, {"openssl": "openssl"}),
     "import-tgt": (packages.VM, _named("tgt", "tgt-rbd")),
     "interfaces": (packages.VENV,),
     "kubernetes": ({"openssl": "openssl"},),

@@ -25,6 +25,7 @@ class Place(enum.Enum):
     SOURCE = "typed by QA_FULL=1 qa/checks/from-source"
     MEASURE = "typed by qa/checks/measure"
     RECOVERY = "typed by qa/checks/recovery"
+    CEPH_ISCSI = "typed by qa/checks/import-ceph-iscsi"
     REWORDED = "run in other words"
     UNTRIED = "run by no test"
 
@@ -59,8 +60,6 @@ UNTRIED = {
     "firewall-cmd ": "takes a running firewalld; qa/checks/rpm adds the services offline",
     "systemctl disable ceph-FSID@": "takes cephadm",
     "systemctl enable ceph-FSID@": "takes cephadm",
-    "curl --user admin ": "takes a gateway of ceph-iscsi",
-    "systemctl disable --now rbd-target-api ": "takes a gateway of ceph-iscsi",
     "targetcli ": "takes a gateway of LIO",
     "systemctl disable --now target ": "takes a gateway of LIO",
     "rbd device unmap ": "takes a gateway of LIO",
@@ -112,6 +111,7 @@ TYPED = {
     Place.SOURCE: ("cargo install ",),
     Place.DASHBOARD: ('echo "https://dashboard:', "ceph dashboard ", "rm url"),
     Place.RECOVERY: ("lus map promote", "rbd mirror pool peer bootstrap import "),
+    Place.CEPH_ISCSI: ("curl --user admin ", "systemctl disable --now rbd-target-api ", "systemctl enable --now tcmu-runner ", "lus lu takeover POOL/IMAGE "),
     Place.HOST: (
         *("cat /etc/iscsi/", "cat iscsid-lus.conf ", "cp 60-lus.rules ", "mkdir -p /etc/multipath/", "ls -l /dev/disk/"),
         *("iscsiadm ", "multipath -", "multipathd ", "umount ", "sg_", "systemctl restart iscsid "),

@@ -15,7 +15,7 @@ import time
 
 import ui
 from ui import Failure, progress
-from vm import CACHE, agent, platforms, releases, tap
+from vm import CACHE, agent, ceph_iscsi, platforms, releases, tap
 from vm.image import NET, NET6, image
 from vm.loader import KERNEL_OPTIONS
 
@@ -45,6 +45,8 @@ def image_for(kernel: str | None) -> pathlib.Path:
     """The image for a value of --kernel. It is built if necessary."""
     if kernel == platforms.NAME:
         return platforms.image()
+    if kernel == ceph_iscsi.NAME:
+        return ceph_iscsi.image()
     return releases.image(kernel) if kernel in releases.SUITES else image(kernel)
 
 

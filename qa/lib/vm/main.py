@@ -65,7 +65,7 @@ def _parser():
     for made in (build, disk, *boots):
         made.add_argument("--install", action="store_true", help="install missing Debian packages")
     for made in (build, *boots):
-        made.add_argument("--kernel", metavar="SERIES", help="a kernel series that Debian packages, such as 6.12, or trixie or forky for a guest of that Debian release, or platforms for one with os-brick, libvirt and sbd (default: Debian's default kernel)")
+        made.add_argument("--kernel", metavar="SERIES", help="a kernel series that Debian packages, such as 6.12, or trixie or forky for a guest of that Debian release, platforms for one with os-brick, libvirt and sbd, or ceph-iscsi for one with that gateway (default: Debian's default kernel)")
     for made in boots:
         made.add_argument("--cpus", type=int, default=1, metavar="N", help="(default 1)")
         made.add_argument("--accel", choices=("auto", "kvm", "tcg"), default="auto", help="how the processor is made (default: kvm where it works)")
