@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use lus_map::Flag;
 use lus_map::change::{daemon as change, flags, lu};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::image::Image;
 use crate::links::{Cut, Direction};
-use crate::portals;
 use crate::sim::{FaultRates, Sim};
 use crate::world::{Node, ProcessFault, Trigger, World, lu_name};
+use crate::{group_fault, portals};
 
 /// The class of faults that a run injects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,7 +58,7 @@ impl Profile {
 }
 
 /// Returns a random fault duration, biased towards short ones.
-fn random_duration(sim: &Sim) -> Duration {
+pub(crate) fn random_duration(sim: &Sim) -> Duration {
     match sim.index(4) {
         0 => sim.ms(100..=3000),
         1 => sim.ms(3000..=6000),
@@ -72,8 +72,8 @@ fn random_node(world: &World) -> Arc<Node> {
     nodes[world.sim.index(nodes.len())].clone()
 }
 
-/// Injects a run's random faults, which may overlap.
-pub(crate) async fn inject_random_faults(world: &Arc<World>, profile: Profile) {
+/// Injects a run's random faults, which may overlap. With `of_groups`, half of them affect several daemons at once.
+pub(crate) async fn inject_random_faults(world: &Arc<World>, profile: Profile, of_groups: bool) {
     let sim = &world.sim;
     sleep(sim.ms(3000..=9000)).await;
     let count = sim.number(2..=6);
@@ -82,6 +82,8 @@ pub(crate) async fn inject_random_faults(world: &Arc<World>, profile: Profile) {
             return;
         }
         match profile {
+            Profile::Faults if of_groups && sim.chance(500) => group_fault::random(world),
+            Profile::Tolerable if of_groups && sim.chance(500) => group_fault::random_tolerable(world),
             Profile::Faults => random_fault(world).await,
             Profile::Tolerable => random_tolerable_fault(world).await,
             Profile::MovesOnly => random_lu_move(world).await,
@@ -273,7 +275,7 @@ pub(crate) fn reject(world: &Arc<World>, time: Duration) {
     }
 }
 
-fn cut_links(world: &Arc<World>, directions: Vec<Direction>, cut: Cut, time: Duration) {
+pub(crate) fn cut_links(world: &Arc<World>, directions: Vec<Direction>, cut: Cut, time: Duration) {
     directions.iter().for_each(|direction| world.network.add_cut(*direction, cut));
     let world = world.clone();
     tokio::spawn(async move {
@@ -316,6 +318,26 @@ pub(crate) fn interrupt_leader(world: &Arc<World>) {
     let (Some(leader), Some(other)) = (leaders.first(), others.first()) else { return };
     leader.arm(Trigger::Step("map:write"), ProcessFault::Stop { time: sim.ms(6000..=14_000) });
     world.inject(other, ProcessFault::Stop { time: sim.ms(6500..=9500) });
+}
+
+/// Pauses the leader just before it declares a follower down, and lets the follower resume. The leader is replaced
+/// under `nofailover`, so it is still up when it resumes with its outdated verdict.
+pub(crate) async fn replace_leader(world: &Arc<World>) {
+    const PAUSE: Duration = Duration::from_secs(10);
+    const POLL: Duration = Duration::from_millis(10);
+    let daemons = world.nodes().into_iter().filter_map(|node| node.daemon());
+    let (leaders, others): (Vec<_>, Vec<_>) = daemons.partition(|daemon| daemon.is_leader());
+    let (Some(leader), Some(other)) = (leaders.first(), others.first()) else { return };
+    leader.node.arm(Trigger::Step("map:write"), ProcessFault::Stop { time: PAUSE });
+    world.inject(&other.node, ProcessFault::Stop { time: Duration::from_millis(3500) });
+    while leader.process.is_running() && !other.process.is_running() && !other.process.is_dead() {
+        sleep(POLL).await;
+    }
+    let almost_resumed = Instant::now() + PAUSE - 5 * POLL;
+    leader.node.disarm("map:write");
+    world.administer(|map, origin| flags::set(map, origin, Flag::NoFailover)).await;
+    sleep_until(almost_resumed).await;
+    world.administer(|map, origin| flags::unset(map, origin, Flag::NoFailover)).await;
 }
 
 /// Pauses all daemons at once, as on an overloaded or suspended hypervisor.
@@ -384,6 +406,7 @@ pub(crate) async fn heal(world: &Arc<World>) {
     for node in world.nodes() {
         node.disarm("");
         node.machine.link.open();
+        node.machine.monitor.open();
         if let Some(process) = node.process() {
             process.force_resume();
         }

@@ -57,6 +57,8 @@ pub(crate) enum Kind {
     Reservations,
     /// After all faults have ended, an LU or floating portal is not served, a daemon is not up, or there is no leader.
     Liveness,
+    /// While a group of daemons is lost, the others do not take over in time, or one of them ends or resets its sessions.
+    GroupFailover,
     /// The LUS map breaks its invariants, or its newest increment cannot be decoded or applied to the previous epoch.
     Map,
     /// An LU record is not a valid successor of the previous one.

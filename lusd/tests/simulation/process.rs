@@ -50,6 +50,8 @@ impl Valve {
 pub(crate) struct Machine {
     /// While shut, no traffic passes between this machine and RADOS.
     pub(crate) link: Valve,
+    /// While shut, this machine's RADOS clients have no monitor that answers.
+    pub(crate) monitor: Valve,
     /// While set, this machine's RADOS clients miss every notify except `who`, which asks which daemons are alive.
     pub(crate) loses_notifies: AtomicBool,
     /// While set, the kernel reports that a thread of each process waits for a CPU all the time.

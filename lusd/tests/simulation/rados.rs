@@ -46,6 +46,8 @@ struct PlacementGroup {
     epoch: u64,
     /// OSD map epochs that are still propagating to this placement group, with their arrival times.
     pending_epochs: Vec<(Instant, u64)>,
+    /// The time at which the placement group gets a new primary OSD, after it has lost one.
+    inactive_until: Option<Instant>,
 }
 
 #[derive(Default)]
@@ -124,6 +126,11 @@ impl State {
 
     pub(crate) fn replies(&self, addr: &str) -> u64 {
         self.clients.get(addr).map_or(0, |client| client.replies)
+    }
+
+    /// Returns when `pg` becomes active again, or `None` if it is active.
+    fn inactive_until(&self, pg: &str) -> Option<Instant> {
+        self.groups.get(pg)?.inactive_until.filter(|until| *until > Instant::now())
     }
 
     fn blocklisted(&self, addr: &str, epoch: u64) -> bool {
@@ -257,6 +264,17 @@ impl Rados {
         self.osds.open();
     }
 
+    /// Takes the primary OSD from `per_mille` of a thousand placement groups. They answer nothing for `time`, and no
+    /// watch on their objects times out meanwhile.
+    pub(crate) fn lose_primaries(&self, per_mille: u32, time: Duration) {
+        for (name, group) in &mut self.state().groups {
+            if self.sim.chance(per_mille) {
+                self.sim.note(|| format!("{name} is inactive for {time:?}"));
+                group.inactive_until = group.inactive_until.max(Some(Instant::now() + time));
+            }
+        }
+    }
+
     /// Advances the monitors' clock and expires blocklist entries.
     pub(crate) fn advance_mon_clock(&self, time: Duration) {
         let mut state = self.state();
@@ -295,8 +313,11 @@ impl Rados {
             let mut state = self.state();
             state.expire(&self.sim);
             let frozen = stalled && !state.stall_drops_watches;
-            for watch in &mut state.watches {
-                if frozen || (!stalled && watch.client.process.is_heard()) {
+            let State { watches, groups, .. } = &mut *state;
+            for watch in watches {
+                let is_inactive =
+                    || groups.get(&watch.object).is_some_and(|pg| pg.inactive_until > Some(now));
+                if frozen || (!stalled && watch.client.process.is_heard()) || is_inactive() {
                     watch.heard = now;
                 }
             }
@@ -382,6 +403,10 @@ impl Client {
         if let Some(before) = before {
             let _ = before.await;
         }
+        let inactive_until = || rados.state().inactive_until(&pg);
+        while let Some(until) = inactive_until() {
+            sleep_until(until).await;
+        }
         rados.osds.pass().await;
         let reply = {
             let mut state = rados.state();
@@ -410,6 +435,7 @@ impl Client {
         tokio::spawn(async move {
             client.process.wait_until_running().await;
             sleep(latency).await;
+            client.process.machine.monitor.pass().await;
             client.process.machine.link.pass().await;
             let reply = op(&mut client.rados.state());
             sleep(client.rados.sim.ms(0..=2)).await;

@@ -15,7 +15,7 @@ use crate::oracle::Violation;
 use crate::rules::Rule;
 use crate::sim::{Case, FaultRates, Sim};
 use crate::world::{ProcessFault, Trigger, World};
-use crate::{host, portals};
+use crate::{host, many, portals};
 
 /// A run with random faults has floating portals if its seed is a multiple of this number.
 const PORTAL_SEEDS: u64 = 3;
@@ -26,6 +26,8 @@ pub(crate) enum Scenario {
     /// Random faults, drawn from the seed.
     #[default]
     BySeed,
+    /// A group of daemons fails once, and the others must take over in time.
+    GroupFailover,
     /// LUs move and daemons crash. Each daemon also suffers the given fault when it first reaches the named step.
     Step(&'static str, ProcessFault),
     /// One random shard thread of each daemon is paused for the given time.
@@ -33,6 +35,8 @@ pub(crate) enum Scenario {
     /// A follower is paused. The leader is paused just before its next map write, which usually declares that follower
     /// down.
     Leader,
+    /// The same, but the paused leader is replaced without being declared down.
+    ReplacedLeader,
     /// The locks of all LUs are removed.
     Unlock,
     /// A second process starts with the same daemon id.
@@ -78,6 +82,8 @@ pub(crate) struct Plan {
     pub(crate) profile: Option<Profile>,
     /// The fault scenario.
     pub(crate) scenario: Scenario,
+    /// Run [many daemons](many) instead of two or three.
+    pub(crate) many_daemons: bool,
     /// Report only violations that hosts or administrators can observe.
     pub(crate) visible_only: bool,
     pub(crate) traced: bool,
@@ -134,13 +140,17 @@ impl Write for TraceWriter {
 
 async fn simulate(plan: Plan, sim: Arc<Sim>) -> Outcome {
     let profile = plan.profile.unwrap_or_else(|| Profile::of(plan.seed));
-    let (daemons, lus) = (sim.number(2..=3) as usize, sim.number(1..=3) as usize);
+    let daemons = if plan.many_daemons { many::daemons(&sim, plan.seed) } else { sim.number(2..=3) as usize };
+    let busy_lus = sim.number(1..=3) as usize;
+    let is_random = matches!(plan.scenario, Scenario::BySeed | Scenario::GroupFailover);
+    // LUs without hosts cost little time, and give each of many daemons something to lose.
+    let lus = if plan.many_daemons && is_random { daemons } else { busy_lus };
     let has_portals = match plan.scenario {
-        Scenario::BySeed => plan.seed.is_multiple_of(PORTAL_SEEDS),
+        _ if is_random => plan.seed.is_multiple_of(PORTAL_SEEDS),
         scenario => matches!(scenario, Scenario::PortalLeavesForwarder | Scenario::PortalLeavesNextOwner),
     };
     // Create no more portals than LUs, so that every portal is used by at least one host.
-    let portals = if has_portals { 1 + sim.index(lus) } else { 0 };
+    let portals = if has_portals { 1 + sim.index(busy_lus) } else { 0 };
     let world =
         World::new(sim.clone(), daemons, lus, portals, profile.forbids_verdicts(), plan.visible_only).await;
     sim.note(|| format!("seed {}: {profile:?}, {daemons} daemons, {lus} LUs, {portals} portals", plan.seed));
@@ -151,7 +161,10 @@ async fn simulate(plan: Plan, sim: Arc<Sim>) -> Outcome {
         world.launch(&node, None);
         sleep(sim.ms(0..=500)).await;
     }
-    for lu in 0..lus {
+    if lus > busy_lus {
+        many::spread_lus(&world).await;
+    }
+    for lu in 0..busy_lus {
         tokio::spawn(host::run(world.clone(), lu, 0, vec![0], None));
         let portal = has_portals.then(|| world.portals[lu % portals].clone());
         tokio::spawn(host::run(world.clone(), lu, 1, vec![1, 2], portal));
@@ -160,8 +173,9 @@ async fn simulate(plan: Plan, sim: Arc<Sim>) -> Outcome {
     match plan.scenario {
         Scenario::BySeed => {
             sim.set_fault_rates(profile.fault_rates(&sim));
-            fault::inject_random_faults(&world, profile).await;
+            fault::inject_random_faults(&world, profile, plan.many_daemons).await;
         }
+        Scenario::GroupFailover => many::check_failover(&world).await,
         Scenario::Step(step, _) => reached = exercise_step(&world, step).await,
         scenario => repeat_scenario(&world, scenario).await,
     }
@@ -192,6 +206,9 @@ async fn exercise_step(world: &Arc<World>, step: &'static str) -> bool {
     sleep(Duration::from_secs(8)).await;
     let armed = world.nodes().len();
     for round in 0..3 {
+        if world.has_violation() {
+            break;
+        }
         if LOSS_STEPS.contains(&step) {
             fault::drop_locks(world);
         }
@@ -211,6 +228,9 @@ async fn exercise_step(world: &Arc<World>, step: &'static str) -> bool {
 async fn repeat_scenario(world: &Arc<World>, scenario: Scenario) {
     sleep(Duration::from_secs(8)).await;
     for _ in 0..6 {
+        if world.has_violation() {
+            return;
+        }
         match scenario {
             Scenario::ShardStall(time) => {
                 for node in world.nodes() {
@@ -218,6 +238,7 @@ async fn repeat_scenario(world: &Arc<World>, scenario: Scenario) {
                 }
             }
             Scenario::Leader => fault::interrupt_leader(world),
+            Scenario::ReplacedLeader => fault::replace_leader(world).await,
             Scenario::Unlock => fault::drop_locks(world),
             Scenario::DuplicateDaemon => {
                 let node = world.nodes()[0].clone();
@@ -299,7 +320,7 @@ async fn repeat_scenario(world: &Arc<World>, scenario: Scenario) {
             }
             Scenario::PortalLeavesForwarder => portals::move_from_stopped_forwarder(world).await,
             Scenario::PortalLeavesNextOwner => portals::move_from_next_owner(world).await,
-            Scenario::BySeed | Scenario::Step(..) => {}
+            Scenario::BySeed | Scenario::GroupFailover | Scenario::Step(..) => {}
         }
         sleep(world.sim.ms(20_000..=30_000)).await;
     }

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::time::{Duration, Instant};
 
 use crate::fault::Profile;
+use crate::many;
 use crate::oracle::Kind;
 use crate::rules::Rule;
 use crate::run::{Outcome, Plan, Scenario, run};
@@ -15,6 +16,8 @@ use crate::world::ProcessFault;
 
 /// The default number of seeds. `tools/check --full` and `qa/simulate` run more.
 const SEEDS: u64 = 50;
+/// For this many seeds with few daemons, one with many daemons runs, unless `LUS_SIM_MANY_SEEDS` gives their number.
+const SEEDS_PER_MANY_DAEMONS_SEED: u64 = 7;
 /// The minimum number of runs for which the test checks that each [`Case`] occurred often enough.
 const RUNS_FOR_CASES: usize = 200;
 /// On average, each [`Case`] must occur at least once per this many seeds.
@@ -160,29 +163,41 @@ fn assert_all_pass(plans: &[Plan]) {
     }
 }
 
-/// Runs `LUS_SIM_SEEDS` seeds, starting at `LUS_SIM_SEED`. A single seed prints its whole trace.
-#[test]
-fn invariants_hold_under_seeded_random_faults() {
-    let (from, count) =
-        (env_number("LUS_SIM_SEED").unwrap_or(0), env_number("LUS_SIM_SEEDS").unwrap_or(SEEDS));
+/// Runs `count` seeds, starting at `LUS_SIM_SEED`. A single seed prints its whole trace.
+fn assert_seeds_pass(count: u64, plan: fn(u64) -> Plan) {
+    let from = env_number("LUS_SIM_SEED").unwrap_or(0);
     if count == 1 {
-        let Outcome { violation, trace, .. } = run(Plan { seed: from, traced: true, ..Plan::default() });
+        let Outcome { violation, trace, .. } = run(Plan { traced: true, ..plan(from) });
         trace.iter().for_each(|line| print_uncaptured(line));
         assert!(violation.is_none(), "seed {from}: {}", violation.map(|f| f.to_string()).unwrap_or_default());
         return;
     }
-    let plans: Vec<Plan> = (from..from + count).map(|seed| Plan { seed, ..Plan::default() }).collect();
-    assert_all_pass(&plans);
+    assert_all_pass(&(from..from + count).map(plan).collect::<Vec<_>>());
+}
+
+fn few_daemons(seed: u64) -> Plan {
+    Plan { seed, ..Plan::default() }
+}
+
+#[test]
+fn invariants_hold_under_seeded_random_faults() {
+    assert_seeds_pass(env_number("LUS_SIM_SEEDS").unwrap_or(SEEDS), few_daemons);
+}
+
+#[test]
+fn invariants_hold_with_many_daemons() {
+    let share = env_number("LUS_SIM_SEEDS").unwrap_or(SEEDS).div_ceil(SEEDS_PER_MANY_DAEMONS_SEED);
+    assert_seeds_pass(env_number("LUS_SIM_MANY_SEEDS").unwrap_or(share), many::plan);
 }
 
 #[test]
 fn same_seed_produces_the_same_trace() {
-    for seed in [2, 3, 4, 8, 9] {
-        let trace = || run(Plan { seed, traced: true, ..Plan::default() }).trace;
+    for plan in [2, 3, 4, 8, 9].map(few_daemons).into_iter().chain([many::plan(3)]) {
+        let trace = || run(Plan { traced: true, ..plan }).trace;
         let (first, second) = (trace(), trace());
-        assert!(first.len() > 20, "seed {seed}: the trace is too short: {first:?}");
+        assert!(first.len() > 20, "{plan:?}: the trace is too short: {first:?}");
         let differs = first.iter().zip(&second).position(|(a, b)| a != b);
-        assert_eq!(differs.map(|at| (&first[at], &second[at])), None, "seed {seed}");
+        assert_eq!(differs.map(|at| (&first[at], &second[at])), None, "{plan:?}");
         assert_eq!(first.len(), second.len());
     }
 }
@@ -292,6 +307,7 @@ const RULE_TESTS: &[RuleTest] = &[
     fault(&[Rule::ReservationsKept], Scenario::Slow, &[Kind::Reservations]),
     fault(&[Rule::ReservationsChecked], IN_FLIGHT, &[Kind::Reservations]),
     fault(&[Rule::Term], Scenario::Leader, &[Kind::Term]),
+    fault(&[Rule::Term], Scenario::ReplacedLeader, &[Kind::Term]),
     tolerable(&[Rule::DetectorHeard], Scenario::HiddenWatches),
     fault(&[Rule::DetectorNoFailover], Scenario::NoFailover, &[Kind::InvalidVerdict]),
     tolerable(&[Rule::LinkMajority], Scenario::Partitioned),
@@ -319,9 +335,9 @@ impl RuleTest {
 
     /// Tries up to `seeds` seeds. Returns an error message if none violates an invariant, or if the first violation is
     /// of an unexpected kind.
-    fn check_detected(&self, seeds: u64) -> Option<String> {
+    fn check_detected(&self, seeds: u64, many_daemons: bool) -> Option<String> {
         for seed in 0..seeds {
-            if let Some(violation) = run(self.plan(seed)).violation {
+            if let Some(violation) = run(Plan { many_daemons, ..self.plan(seed) }).violation {
                 let message = format!("{:?}, seed {seed}: {violation}", self.disabled);
                 print_uncaptured(&message);
                 return (!self.kinds.contains(&violation.kind)).then_some(message);
@@ -381,20 +397,46 @@ mod exhaustive {
     }
 
     /// Tries up to `LUS_SIM_SEARCH` seeds for each rule.
-    #[test]
-    fn every_disabled_rule_causes_an_invariant_violation() {
+    fn assert_detected(rule_tests: &[&RuleTest], many_daemons: bool) {
         let seeds = env_number("LUS_SIM_SEARCH").unwrap_or(RULE_SEEDS);
-        let errors = check_in_parallel(&selected_rule_tests(), |rule_test| rule_test.check_detected(seeds));
+        let errors = check_in_parallel(rule_tests, |rule_test| rule_test.check_detected(seeds, many_daemons));
         assert!(errors.is_empty(), "{}", errors.join("\n"));
     }
 
-    /// Control test: the same scenarios pass when no rule is disabled.
     #[test]
-    fn scenarios_pass_with_every_rule_enabled() {
-        let errors = check_in_parallel(&selected_rule_tests(), |rule_test| {
-            let plan = Plan { disabled: &[], ..rule_test.plan(0) };
-            run(plan).violation.map(|_| describe(plan))
+    fn every_disabled_rule_causes_an_invariant_violation() {
+        assert_detected(&selected_rule_tests(), false);
+    }
+
+    #[test]
+    fn every_disabled_rule_causes_an_invariant_violation_with_many_daemons() {
+        let mut rule_tests = selected_rule_tests();
+        // The rule of `Rejected` applies only to two daemons. In `Leader`, many daemons declare the leader down at once.
+        rule_tests.retain(|rule_test| !matches!(rule_test.scenario, Scenario::Rejected | Scenario::Leader));
+        assert_detected(&rule_tests, true);
+    }
+
+    /// Control test: the same scenarios pass when no rule is disabled. Rule tests that share a scenario share its run.
+    fn assert_scenarios_pass(many_daemons: bool) {
+        let plans = selected_rule_tests().into_iter().map(|test| Plan {
+            disabled: &[],
+            many_daemons,
+            ..test.plan(0)
+        });
+        let plans: BTreeMap<String, Plan> = plans.map(|plan| (format!("{plan:?}"), plan)).collect();
+        let errors = check_in_parallel(&Vec::from_iter(plans.into_values()), |plan| {
+            run(*plan).violation.map(|_| describe(*plan))
         });
         assert!(errors.is_empty(), "{}", errors.join("\n"));
+    }
+
+    #[test]
+    fn scenarios_pass_with_every_rule_enabled() {
+        assert_scenarios_pass(false);
+    }
+
+    #[test]
+    fn scenarios_pass_with_every_rule_enabled_and_many_daemons() {
+        assert_scenarios_pass(true);
     }
 }

@@ -189,9 +189,8 @@ impl World {
             let request = portal.add_request();
             store.update(|map, origin| floating::add(map, origin, &request)).await.expect("a portal");
         }
-        for index in 0..daemons {
-            let name = ["a", "b", "c", "d"][index];
-            world.add_node(name.parse().expect("an id"));
+        for name in ('a'..='z').take(daemons) {
+            world.add_node(name.to_string().parse().expect("an id"));
         }
         world
     }
@@ -368,6 +367,13 @@ impl World {
                 return Some(format!("{of_id} processes are lus.{}", node.id));
             }
         }
+        let unanswered = self.oracle.acked_writes() <= acked_before;
+        self.service_problem(&daemons).or_else(|| unanswered.then(|| "no host gets an answer".to_owned()))
+    }
+
+    /// Returns the first reason, if any, why `daemons` do not serve every LU and floating portal under one leader.
+    pub(crate) fn service_problem(&self, daemons: &[Arc<Daemon>]) -> Option<String> {
+        let map = self.map();
         for lu in 0..self.lus {
             let serving: Vec<&Arc<Daemon>> = daemons.iter().filter(|daemon| daemon.serves(lu)).collect();
             let owner = map.placement(&lu_id(lu)).map(|placement| &placement.owner);
@@ -383,9 +389,6 @@ impl World {
             return Some(problem);
         }
         let leaders = daemons.iter().filter(|daemon| daemon.is_leader()).count();
-        if leaders != 1 {
-            return Some(format!("{leaders} daemons are leaders"));
-        }
-        (self.oracle.acked_writes() <= acked_before).then(|| "no host gets an answer".to_owned())
+        (leaders != 1).then(|| format!("{leaders} daemons are leaders"))
     }
 }
