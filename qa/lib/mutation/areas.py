@@ -56,14 +56,14 @@ AREAS = (
         _files("block/src", "barrier"),
         (
             _unit("lusd-block"),
-            _data_path("barriers:: preempted:: stalled_record:: management:: reservations:: read_only:: copies::"),
             _simulation("barriers:: takeover::barriers"),
+            _data_path("barriers:: preempted:: stalled_record:: management:: reservations:: read_only:: copies::"),
         ),
     ),
     Area(
         "gate",
         _files("block/src", "gate gate/range_lock gate/stall"),
-        (_unit("lusd-block"), _data_path("gate:: disconnects:: atomic:: waiting:: stale:: order::"), _simulation("iscsi::")),
+        (_unit("lusd-block"), _simulation("iscsi::"), _data_path("gate:: disconnects:: atomic:: waiting:: stale:: order::")),
     ),
     Area(
         "takeover",
@@ -73,11 +73,11 @@ AREAS = (
     Area(
         "stale-writes",
         _files("block/src", "stale stale/history") + _files("tasks/src", "task_set/stale task_set/writer writer"),
-        (_unit("lusd-block"), _data_path("stale:: late_changes:: other_hosts::"), _simulation("iscsi::tests:: nvme::random:: nvme::scenarios::")),
+        (_unit("lusd-block"), _simulation("iscsi::tests:: nvme::random:: nvme::scenarios::"), _data_path("stale:: late_changes:: other_hosts::")),
     ),
     Area(
         "copies",
         _files("block/src", "copy copy/abort copy/addressed copy/chunks stale/history/copies") + _files("tasks/src", "forward/copy"),
-        (_unit("lusd-block"), _data_path("copy copies"), _simulation("iscsi::barriers::")),
+        (_unit("lusd-block"), _simulation("iscsi::barriers::"), _data_path("copy copies")),
     ),
 )
