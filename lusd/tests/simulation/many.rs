@@ -20,6 +20,8 @@ const LARGE_SEEDS: u64 = 13;
 const FAILOVER_MAX: Duration = Duration::from_secs(15);
 /// The length of a fault whose failover is checked. It exceeds an outage of Ceph plus [`FAILOVER_MAX`].
 const FAULT_TIME: Duration = Duration::from_secs(55);
+/// The longest gap in service after the failover, while a rebalance hands an LU or a portal over.
+const HANDOVER_MAX: Duration = Duration::from_secs(1);
 const POLL: Duration = Duration::from_millis(250);
 
 /// Returns the run of a seed. A quarter of the seeds check a failover, and the others have random faults.
@@ -50,7 +52,8 @@ pub(crate) async fn check_failover(world: &Arc<World>) {
     let Loss { survivors, ceph_outage } = fault.inject(world, FAULT_TIME);
     let daemons: Vec<Arc<Daemon>> = survivors.iter().map(|node| node.daemon().expect("a daemon")).collect();
     let may_reset_sessions = !ceph_outage.is_zero() && 2 * daemons.len() <= world.nodes().len();
-    let problem = |elapsed: Duration| {
+    let mut last_served = ceph_outage + FAILOVER_MAX - HANDOVER_MAX;
+    let mut problem = |elapsed: Duration| {
         let (map, is_due) = (world.map(), elapsed > ceph_outage + FAILOVER_MAX);
         for daemon in &daemons {
             if !daemon.is_up(&map) || daemon.process.is_dead() {
@@ -60,7 +63,14 @@ pub(crate) async fn check_failover(world: &Arc<World>) {
                 return Some(format!("{} is isolated", daemon.me));
             }
         }
-        (is_due && elapsed < FAULT_TIME).then(|| world.service_problem(&daemons)).flatten()
+        if !(last_served..FAULT_TIME).contains(&elapsed) {
+            return None;
+        }
+        let unserved = world.service_problem(&daemons);
+        if unserved.is_none() {
+            last_served = elapsed;
+        }
+        unserved.filter(|_| elapsed - last_served > HANDOVER_MAX)
     };
     // Include the return of the lost daemons, whose view of the others is outdated.
     while begun.elapsed() < FAULT_TIME + FAILOVER_MAX {
