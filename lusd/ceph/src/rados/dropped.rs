@@ -12,7 +12,7 @@
 use std::time::Duration;
 
 use tokio::sync::Notify;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 /// The delay before a request's first probe. It doubles with each further probe.
 const FIRST_DELAY: Duration = Duration::from_secs(2);
@@ -24,6 +24,8 @@ const STEADY_DELAY_MAX: Duration = Duration::from_secs(8);
 /// The time between the two probes that must overtake a request. The first reply brings the OSD's map, with which
 /// librados may resend the request itself.
 const SETTLE_TIME: Duration = Duration::from_millis(500);
+/// How long the first attempt of a read without probes may take.
+const FIRST_ATTEMPT: Duration = Duration::from_secs(10);
 
 /// When a request is probed.
 #[derive(Clone, Copy, Debug, Default)]
@@ -102,6 +104,18 @@ impl DropDetector {
     }
 }
 
+/// Repeats a read that has no object to probe until it is answered. Each attempt may take twice as long as the last, so a
+/// slow read still ends, and a stall leaves few attempts behind.
+pub(crate) async fn until_read<F: Future>(read: impl Fn() -> F) -> F::Output {
+    let mut limit = FIRST_ATTEMPT;
+    loop {
+        if let Ok(result) = timeout(limit, read()).await {
+            return result;
+        }
+        limit *= 2;
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::cell::Cell;
@@ -128,6 +142,17 @@ mod tests {
         };
         let result = DropDetector::default().unless_dropped(sleep_until(end), Probing::Backoff, probe).await;
         assert_eq!((result, probes.get()), (Some(()), 19));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn read_without_probes_ends_although_it_is_dropped_or_slow() {
+        let (created, attempts) = (Instant::now() + HOUR, Cell::new(0));
+        let dropped = || {
+            attempts.set(attempts.get() + 1);
+            probe_of_group(created)
+        };
+        assert_eq!((timeout(2 * HOUR, until_read(dropped)).await, attempts.get()), (Ok(true), 10));
+        assert!(timeout(3 * HOUR, until_read(|| sleep(HOUR))).await.is_ok());
     }
 
     #[tokio::test(start_paused = true)]

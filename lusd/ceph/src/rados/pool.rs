@@ -15,7 +15,8 @@ use crate::{
     error::{check, cstring, name_cstring},
     rados::aio,
     rados::cluster::nul_separated,
-    rados::dropped::Probing,
+    rados::dropped::{Probing, until_read},
+    rados::pending::Pending,
     rados::pool_limit::{Service, blocking, blocking_in},
     rados::request::{Access, READ, WRITE},
 };
@@ -243,8 +244,13 @@ impl Pool {
     /// # Errors
     /// Any error from librados.
     pub async fn list_objects(&self, max: usize) -> Result<Vec<String>> {
-        let inner = self.inner.clone();
-        blocking_in(inner.id, "rados_nobjects_list_open", move || list_objects(&inner, max)).await
+        const OP: &str = "rados_nobjects_list_open";
+        let _pending = Pending::begin(OP);
+        until_read(|| {
+            let inner = self.inner.clone();
+            blocking_in(inner.id, OP, move || list_objects(&inner, max))
+        })
+        .await
     }
 
     /// Lists the holders of the lock `name` on an object. The list is empty if the lock is free. An image's exclusive
