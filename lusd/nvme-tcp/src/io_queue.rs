@@ -140,7 +140,10 @@ impl IoQueue {
         let target = view.targets.get(&path.subsystem).filter(|target| target.admits(&path.host));
         let target = target.filter(|target| !path.lacks_tls(target)).ok_or(Disconnect::NoAccess)?;
         let has_copy = target.subsystem.as_ref().is_some_and(|subsystem| subsystem.has_copy);
-        proto.allow_copy(has_copy, self.service.buffers.connection);
+        // A chunk's write needs memory while its read still holds some. Admission keeps reads out of the last 32nd of the
+        // daemon's memory, so a chunk must fit into that.
+        let buffers = &self.service.buffers;
+        proto.allow_copy(has_copy, buffers.connection.min(buffers.total / 32));
         self.namespaces = target
             .unready_of(&path.host)
             .map(|lun| (lun.number().into(), Err(Status::ANA_INACCESSIBLE)))

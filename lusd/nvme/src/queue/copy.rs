@@ -47,7 +47,7 @@ impl Entry {
 }
 
 impl Queue {
-    /// Selects whether new Copy commands are accepted. `memory_bytes` is the connection's limit for task buffers.
+    /// Selects whether new Copy commands are accepted. Their chunks are sized for `memory_bytes` of task buffers.
     pub fn allow_copy(&mut self, allows: bool, memory_bytes: usize) {
         (self.allows_copy, self.copy_limits) = (allows, CopyLimits::new(memory_bytes));
     }

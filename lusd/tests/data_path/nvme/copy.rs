@@ -133,6 +133,23 @@ fn many_large_copies_share_the_memory_of_their_queue() {
 }
 
 #[test]
+fn large_copies_complete_in_a_daemon_with_little_memory() {
+    for total in [8 << 20, 32 << 20, 128 << 20] {
+        let mut fabric = Fabric::with_limits(|limits| {
+            (limits.buffers.total, limits.buffers.connection) = (total, total.min(32 << 20));
+        });
+        fabric.has_copy = true;
+        fabric.publish(|_| {});
+        let (mut host, data) = (fabric.host(OWNER), pattern(1, 8 << 20));
+        store(&mut host, 2, 0, &data);
+        for id in [(); 4].map(|()| host.submit(Request::copy(1, 0, &[(2, 0, 8 * MIB)]))) {
+            assert_eq!(host.wait(id).status, 0, "with {total} bytes");
+        }
+        assert_holds(&mut host, 0, &data);
+    }
+}
+
+#[test]
 fn copy_obeys_the_reservations_and_the_write_protection_of_its_namespaces() {
     const EXCLUSIVE_ACCESS: u32 = 2 << 8;
     let fabric = fabric();
