@@ -75,12 +75,10 @@ impl<C: Ceph> Rebuilds<C> {
         self.update(|state| state.requests.retain(|known| *known != id));
     }
 
-    /// Records a loss of the watch. The end of a known request may be missed too, so only its progress renews it.
+    /// Records a loss of the watch. Known requests stay, because a rebuild that waits for an OSD is silent for any length
+    /// of time. If the end of one is missed, the checks go on until the handle is closed.
     pub(crate) fn begin_gap(&self) {
-        self.update(|state| {
-            state.gaps += 1;
-            state.requests.clear();
-        });
+        self.update(|state| state.gaps += 1);
     }
 
     pub(crate) fn end_gap(&self) {

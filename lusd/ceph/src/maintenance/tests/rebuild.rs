@@ -131,14 +131,26 @@ async fn lost_watch_counts_as_a_rebuild_until_one_would_have_shown_itself() {
 
 #[tokio::test(start_paused = true)]
 async fn each_loss_of_the_watch_has_its_own_aftermath() {
-    let (ceph, watch) = start_rebuild().await;
+    let (ceph, watch) = start_owner().await;
     for _ in 0..2 {
         ceph.lose_watch();
         sleep(Duration::from_secs(30)).await;
         assert!(watch.rebuilds.may_be_running());
     }
     sleep(Duration::from_secs(30)).await;
-    assert!(!watch.rebuilds.may_be_running(), "the end of the rebuild was missed");
+    assert!(!watch.rebuilds.may_be_running());
+}
+
+/// librbd reports progress only when it starts an object, and an interrupted requester repeats nothing.
+#[tokio::test(start_paused = true)]
+async fn rebuild_that_stalls_after_a_lost_watch_is_checked_until_it_completes() {
+    let (ceph, watch) = start_rebuild().await;
+    ceph.lose_watch();
+    sleep(Duration::from_secs(600)).await;
+    assert!(watch.rebuilds.may_be_running());
+    ceph.report(COMPLETE, CLIENT);
+    ceph.settle().await;
+    assert!(!watch.rebuilds.may_be_running());
 }
 
 #[tokio::test(start_paused = true)]
