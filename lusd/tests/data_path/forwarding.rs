@@ -80,6 +80,10 @@ fn index(key: &InstanceKey) -> usize {
 }
 
 impl PeerRouter for TestRouter {
+    fn is_removed(&self, _unit: &LuId) -> bool {
+        false
+    }
+
     fn candidates(&self, _: &LuId) -> Vec<InstanceKey> {
         (0..DAEMONS).filter(|index| *index != self.own).map(key).filter(|key| self.is_up(key)).collect()
     }

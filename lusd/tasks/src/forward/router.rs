@@ -20,9 +20,7 @@ pub trait PeerRouter: Send + Sync {
     /// Returns true if the owner of `unit` is alive and reachable by others, but not by this daemon.
     fn is_partitioned(&self, unit: &LuId) -> bool;
     /// Returns true if `unit` has been removed from the cluster.
-    fn is_removed(&self, _unit: &LuId) -> bool {
-        false
-    }
+    fn is_removed(&self, unit: &LuId) -> bool;
     /// Returns true if `daemon` is too old to know [`is_confirmed`](super::ForwardHeader::is_confirmed).
     fn ignores_confirmed_flag(&self, _daemon: &InstanceKey) -> bool {
         false

@@ -59,6 +59,10 @@ pub(super) struct Router {
 }
 
 impl PeerRouter for Router {
+    fn is_removed(&self, _unit: &LuId) -> bool {
+        false
+    }
+
     fn candidates(&self, _: &LuId) -> Vec<InstanceKey> {
         (0..DAEMONS).filter(|index| *index != self.own).map(key).collect()
     }
