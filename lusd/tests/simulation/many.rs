@@ -22,6 +22,8 @@ const FAILOVER_MAX: Duration = Duration::from_secs(15);
 const FAULT_TIME: Duration = Duration::from_secs(55);
 /// The longest gap in service after the failover, while a rebalance hands an LU or a portal over.
 const HANDOVER_MAX: Duration = Duration::from_secs(1);
+/// The most time in all of these gaps together.
+const HANDOVERS_MAX: Duration = Duration::from_secs(3);
 const POLL: Duration = Duration::from_millis(250);
 
 /// Returns the run of a seed. A quarter of the seeds check a failover, and the others have random faults.
@@ -53,6 +55,7 @@ pub(crate) async fn check_failover(world: &Arc<World>) {
     let daemons: Vec<Arc<Daemon>> = survivors.iter().map(|node| node.daemon().expect("a daemon")).collect();
     let may_reset_sessions = !ceph_outage.is_zero() && 2 * daemons.len() <= world.nodes().len();
     let mut last_served = ceph_outage + FAILOVER_MAX - HANDOVER_MAX;
+    let mut gaps = Duration::ZERO;
     let mut problem = |elapsed: Duration| {
         let (map, is_due) = (world.map(), elapsed > ceph_outage + FAILOVER_MAX);
         for daemon in &daemons {
@@ -69,8 +72,10 @@ pub(crate) async fn check_failover(world: &Arc<World>) {
         let unserved = world.service_problem(&daemons);
         if unserved.is_none() {
             last_served = elapsed;
+        } else if is_due {
+            gaps += POLL;
         }
-        unserved.filter(|_| elapsed - last_served > HANDOVER_MAX)
+        unserved.filter(|_| elapsed - last_served > HANDOVER_MAX || gaps > HANDOVERS_MAX)
     };
     // Include the return of the lost daemons, whose view of the others is outdated.
     while begun.elapsed() < FAULT_TIME + FAILOVER_MAX {
