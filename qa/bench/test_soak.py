@@ -54,6 +54,10 @@ class Trends(unittest.TestCase):
             with self.subTest(name):
                 self.assertTrue(judge(HEAP, shape).is_leak)
 
+    def test_a_steady_rise_within_the_noise_is_reported_but_does_not_fail(self):
+        verdict = judge(HEAP, lambda at: 20 * MIB + at * 1024)
+        self.assertTrue(verdict.text.startswith("still rises, within the noise, by 1.0 KiB for each visit") and not verdict.is_leak, verdict)
+
     def test_noise_can_be_a_share_of_the_value(self):
         figure = Figure("x", noise_share=0.1)
         self.assertFalse(judge(figure, lambda at: 10_000 + at).is_leak)

@@ -77,7 +77,9 @@ def judge(figure: Figure, samples: Sequence[Sample]) -> Verdict:
         return Verdict(f"reached {figure.show(max(values))}, above its limit of {figure.show(figure.limit)}", is_leak=True)
     _, second, third, last = quarters(values)
     rise, noise = last - second, max(figure.noise, figure.noise_share * second)
-    if rise <= noise or last - third <= noise / 4:
+    is_noise = rise <= noise or last - third <= noise / 4
+    # A steady rise of any size is reported, because a small leak looks like that.
+    if is_noise and not (third - second >= rise / 4 > 0 and last - third >= rise / 4):
         return Verdict(f"levels off ({figure.show(rise, '+')} since the second quarter)")
 
     def for_each(event: str) -> list[str]:
@@ -89,7 +91,8 @@ def judge(figure: Figure, samples: Sequence[Sample]) -> Verdict:
     if figure.limit is not None:
         return Verdict(f"grows by {[*for_each(figure.event), hourly][0]}, up to {figure.show(figure.limit)}")
     rates = " or ".join([*for_each("visit"), *for_each("round"), hourly])
-    return Verdict(f"grows by {rates}: {figure.show(per_second * YEAR_S)} in a year of this load", is_leak=True)
+    growth = f"{rates}: {figure.show(per_second * YEAR_S)} in a year of this load"
+    return Verdict(f"still rises, within the noise, by {growth}") if is_noise else Verdict(f"grows by {growth}", is_leak=True)
 
 
 def _rise(values: Sequence[float]) -> float:
