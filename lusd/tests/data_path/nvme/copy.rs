@@ -150,6 +150,24 @@ fn large_copies_complete_in_a_daemon_with_little_memory() {
 }
 
 #[test]
+fn copies_of_many_queues_complete_in_a_daemon_with_64_mib() {
+    let mut fabric = Fabric::with_limits(|limits| limits.buffers.total = 64 << 20);
+    fabric.has_copy = true;
+    fabric.publish(|_| {});
+    let data = pattern(1, 8 << 20);
+    store(&mut fabric.host(OWNER), 2, 0, &data);
+    for daemon in [OWNER, FORWARDER] {
+        let mut hosts = Vec::from_iter((0..64).map(|_| fabric.host(daemon)));
+        let copy = || Request::copy(1, 0, &[(2, 0, 8 * MIB)]);
+        let ids = Vec::from_iter(hosts.iter_mut().map(|host| host.submit(copy())));
+        for (host, id) in hosts.iter_mut().zip(ids) {
+            assert_eq!(host.wait(id).status, 0, "at daemon {daemon}");
+        }
+        assert_holds(&mut hosts[0], 0, &data);
+    }
+}
+
+#[test]
 fn copy_obeys_the_reservations_and_the_write_protection_of_its_namespaces() {
     const EXCLUSIVE_ACCESS: u32 = 2 << 8;
     let fabric = fabric();
