@@ -8,8 +8,9 @@ body:
 
         **Do not describe a vulnerability here.** SECURITY.md says how to report one.
 
-        Everything that you attach is public. The reports and logs contain names and addresses, but no secrets or disk
-        data. Never attach a core dump, a keyring or a backup's `.secrets` file.
+        Everything that you attach is public. The reports and logs of LUS contain names and addresses, but no secrets or
+        disk data. Read the host's own log before you attach it. Never attach a core dump, a keyring or a backup's
+        `.secrets` file.
   - type: textarea
     id: events
     attributes:
