@@ -68,6 +68,20 @@ fn log_stays_bounded_and_forgets_no_preemption() {
 }
 
 #[test]
+fn stamp_for_an_earlier_time_has_no_barrier_that_came_later() {
+    let log = BarrierLog::default();
+    let earlier = clock::now().checked_sub(Duration::from_millis(1)).unwrap();
+    log.reset(LuEpoch(1));
+    let changed = log.state.lock().changed.unwrap();
+    assert_eq!([earlier, changed].map(|time| log.last_before(time)), [0, log.last()]);
+    for last in [log.last(), log.last() - 1] {
+        log.state.lock().changed = Some(earlier);
+        log.learn(BarrierReport { last, ..BarrierReport::default() });
+        assert_eq!(log.last_before(earlier), log.last(), "a report without a new barrier changes nothing");
+    }
+}
+
+#[test]
 fn hash_of_an_initiator_port_is_fnv_1a() {
     assert_eq!(hash("", *b"foobar"), 0x8594_4171_f739_67e8);
 }

@@ -88,10 +88,16 @@ mod tests {
         let ended = |result: i32| [&raw[..], &result.to_le_bytes()].concat();
         for (op, payload, expected) in [
             (3u32, Vec::new(), Notification::HeaderUpdate),
+            (4, raw.clone(), Notification::Progress(id)),
             (5, ended(-85), Notification::Complete { id, is_interrupted: true }),
             (5, ended(-22), Notification::Complete { id, is_interrupted: false }),
+            (6, raw.clone(), Notification::Request(Maintenance::Flatten, id)),
             (7, [&[9; 8][..], &raw].concat(), Notification::Request(Maintenance::Resize, id)),
             (10, raw.clone(), Notification::Request(Maintenance::Rebuild, id)),
+            (16, raw.clone(), Notification::Request(Maintenance::Migrate, id)),
+            (17, raw.clone(), Notification::Request(Maintenance::Sparsify, id)),
+            (18, raw.clone(), Notification::Quiesce(id)),
+            (19, raw.clone(), Notification::Unquiesce(id)),
         ] {
             let len = (4 + payload.len() as u32).to_le_bytes();
             let message = [&[7, 1][..], &len, &op.to_le_bytes(), &payload].concat();

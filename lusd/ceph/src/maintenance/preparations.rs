@@ -88,6 +88,23 @@ mod tests {
     }
 
     #[test]
+    fn wait_ignores_later_preparations() {
+        let all = Arc::<Preparations>::default();
+        // On a busy machine the wait may begin after the pause. A longer one is tried then.
+        let ends = |pause: Duration| {
+            let earlier = all.begin();
+            std::thread::scope(|scope| {
+                let snapshot = scope.spawn(|| all.wait(4 * pause));
+                std::thread::park_timeout(pause);
+                let _later = all.begin();
+                drop(earlier);
+                snapshot.join().unwrap()
+            })
+        };
+        assert!([50, 500, 5000].map(Duration::from_millis).into_iter().any(ends));
+    }
+
+    #[test]
     #[expect(clippy::disallowed_methods, reason = "blocks the test's thread, not a shard")]
     fn wait_includes_the_write_that_a_stalled_thread_begins_when_it_resumes() {
         let (unsubmitted, pause) = (Unsubmitted::default(), Duration::from_millis(100));

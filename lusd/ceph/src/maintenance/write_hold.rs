@@ -166,8 +166,10 @@ mod tests {
         (0..2).for_each(|_| hold.note_announcement());
         let held = write(&hold);
         hold.note_refresh(2, 7);
+        assert_eq!(hold.endangering_announcements(), Some(3));
         assert!(held.try_recv().is_err(), "the refresh for the third announcement may be running");
         hold.note_refresh(3, 7);
+        assert_eq!(hold.endangering_announcements(), None);
         assert!(held.try_recv().is_ok());
         hold.note_announcement();
         hold.note_refresh(4, 8);
