@@ -377,11 +377,12 @@ fn every_called_function_is_checked_against_the_headers() {
         .chain(ours.reexports.iter().filter(|name| ceph.functions.contains_key(*name)).cloned())
         .collect();
     let mut used = BTreeSet::new();
-    for entry in
-        fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("../src")).expect("the safe crate's sources")
-    {
-        let path = entry.expect("an entry").path();
-        assert!(path.is_file(), "{}: look into subfolders, too", path.display());
+    let mut paths = vec![Path::new(env!("CARGO_MANIFEST_DIR")).join("../src")];
+    while let Some(path) = paths.pop() {
+        if let Ok(entries) = fs::read_dir(&path) {
+            paths.extend(entries.map(|entry| entry.expect("an entry").path()));
+            continue;
+        }
         let source = fs::read_to_string(&path).expect("a source");
         assert!(!source.contains("ceph::rados"), "{}: uses the crate ceph directly", path.display());
         assert!(!source.contains("extern \"C\" {"), "{}: has unchecked declarations", path.display());
