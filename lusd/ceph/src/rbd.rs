@@ -4,6 +4,7 @@ pub(crate) mod admin;
 pub(crate) mod blocks;
 pub(crate) mod chain;
 pub(crate) mod directory;
+mod exclusive_lock;
 pub(crate) mod extents;
 pub(crate) mod header;
 pub(crate) mod image;
