@@ -229,4 +229,14 @@ mod tests {
             assert!(others.count() > 85);
         }
     }
+
+    #[test]
+    fn small_write_leaves_its_neighbours_and_other_images_to_native_reads() {
+        let writes = RecentWrites::new(1);
+        let [image, other] = [(); 2].map(|()| writes.new_image());
+        let at = |image, offset| ImageRange { image, offset, len: 4096 };
+        writes.begin(at(image, 0));
+        let reads = [at(image, 0), at(image, 8 << 10), at(other, 0), at(image, 1 << 30)];
+        assert_eq!(reads.map(|read| writes.min_epoch(read).is_some()), [false, true, true, true]);
+    }
 }

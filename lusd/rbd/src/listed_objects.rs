@@ -98,4 +98,17 @@ mod tests {
         assert_eq!(listed(), [62, 65]);
         assert!(!objects.contains_any(63 * 4096, 2 * 4096) && objects.contains_any(63 * 4096, 2 * 4096 + 1));
     }
+
+    #[test]
+    fn growing_table_covers_whole_stripes_and_forgets_only_when_the_image_grows() {
+        let layout = Layout { object_size: 4096, stripe_unit: 512, stripe_count: 100 };
+        let table = GrowingTable::default();
+        let known = || Vec::from_iter((0..1000).filter(|object| table.contains(*object)));
+        assert_eq!(known(), [0; 0]);
+        table.insert(layout, 100 * 512, [99].into_iter());
+        table.insert(layout, 100 * 4096, [3].into_iter());
+        assert_eq!(known(), [3, 99]);
+        table.insert(layout, 100 * 4096 + 100 * 512, [199].into_iter());
+        assert_eq!(known(), [199]);
+    }
 }

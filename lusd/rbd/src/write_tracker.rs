@@ -64,3 +64,6 @@ impl WriteTracker {
         self.service.recent_writes.min_epoch(ImageRange { image: self.image, offset, len })
     }
 }
+
+#[cfg(test)]
+mod tests;
