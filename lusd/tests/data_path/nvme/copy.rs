@@ -154,16 +154,22 @@ fn copies_of_many_queues_complete_in_a_daemon_with_64_mib() {
     let mut fabric = Fabric::with_limits(|limits| limits.buffers.total = 64 << 20);
     fabric.has_copy = true;
     fabric.publish(|_| {});
-    let data = pattern(1, 8 << 20);
-    store(&mut fabric.host(OWNER), 2, 0, &data);
-    for daemon in [OWNER, FORWARDER] {
-        let mut hosts = Vec::from_iter((0..64).map(|_| fabric.host(daemon)));
-        let copy = || Request::copy(1, 0, &[(2, 0, 8 * MIB)]);
-        let ids = Vec::from_iter(hosts.iter_mut().map(|host| host.submit(copy())));
-        for (host, id) in hosts.iter_mut().zip(ids) {
-            assert_eq!(host.wait(id).status, 0, "at daemon {daemon}");
-        }
-        assert_holds(&mut hosts[0], 0, &data);
+    for (daemon, seed) in [(OWNER, 1), (FORWARDER, 2)] {
+        let data = pattern(seed, 2 << 20);
+        store(&mut fabric.host(OWNER), 2, 0, &data);
+        let hosts = Vec::from_iter((0..32).map(|_| fabric.host(daemon)));
+        let refusals = &fabric.cluster.gateways[daemon].service.tasks.refusals;
+        // Each host needs a thread to answer pings, and its own blocks, because a slow copy must not overwrite newer data.
+        std::thread::scope(|scope| {
+            for (mut host, lba) in hosts.into_iter().zip((0..).step_by(2 * MIB as usize)) {
+                let data = &data;
+                scope.spawn(move || {
+                    let status = host.run(Request::copy(1, lba, &[(2, 0, 2 * MIB)])).status;
+                    assert_eq!(status, 0, "at daemon {daemon}: {refusals:?}");
+                    assert_holds(&mut host, lba, data);
+                });
+            }
+        });
     }
 }
 
