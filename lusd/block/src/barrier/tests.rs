@@ -49,6 +49,17 @@ fn next_owner_ends_the_same_commands_and_knows_of_the_reset() {
 }
 
 #[test]
+fn forwarder_ends_older_commands_once_it_learns_of_a_reset() {
+    let (owner, forwarder) = (BarrierLog::default(), BarrierLog::default());
+    let before = arrival(&forwarder);
+    owner.preempt(LuEpoch(1), &registration(1, None));
+    assert!(!forwarder.learn(owner.report()) && !forwarder.has_reset_since(before));
+    owner.reset(LuEpoch(1));
+    assert!(forwarder.learn(BarrierReport { reset_age: Duration::ZERO, ..owner.report() }));
+    assert!(forwarder.has_reset_since(before) && !forwarder.has_reset_since(arrival(&forwarder)));
+}
+
+#[test]
 fn expired_barriers_end_only_commands_of_their_age() {
     let (log, stored) = (BarrierLog::default(), Barriers { last_reset: 3, last_expired: 5, recent: vec![] });
     let now = arrival(&log);
