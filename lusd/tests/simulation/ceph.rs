@@ -361,6 +361,10 @@ struct SimHeader {
 }
 
 impl Header for SimHeader {
+    fn ancestors(&self) -> Vec<String> {
+        Vec::from_iter(self.env.rados.state().images[self.image.lu].is_clone.then(|| "parent".to_owned()))
+    }
+
     fn lockers(&self) -> Boxed<'_, Result<Vec<LockHolder>, Error>> {
         Box::pin(async {
             Ok(self.env.query(self.image.list_lockers()).await?.map(lock_holder).into_iter().collect())

@@ -43,6 +43,9 @@ pub(crate) struct ImageState {
     pub(crate) freezes_on_request: bool,
     /// While set, ownership checks carry an outdated cookie, as they do if librbd renews its watch meanwhile.
     pub(crate) has_new_cookie: bool,
+    /// While set, each request to break the lock fails with this error.
+    pub(crate) break_error: Option<Errno>,
+    pub(crate) is_clone: bool,
     pub(crate) notes: OwnerNotes,
     pub(crate) blocks: [u64; BLOCKS],
 }
@@ -145,6 +148,7 @@ impl Image {
     pub(crate) async fn break_lock(&self, locker: &Locker) -> Reply<()> {
         let (lu, locker, oracle) = (self.lu, locker.clone(), self.oracle.clone());
         self.with_lock(move |state, _| {
+            state.images[lu].break_error.map_or(Ok(()), Err)?;
             if state.images[lu].lock.as_ref() != Some(&locker) {
                 return Err(Errno::ENOENT);
             }

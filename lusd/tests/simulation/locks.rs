@@ -8,7 +8,7 @@ use lus_map::change::operation::{Begin, begin};
 use lus_map::operation::{Observed, Operation};
 use lus_map::record::HANDOVER_TIMEOUT;
 use lus_map::{ImageSpec, Migration};
-use lusd_ceph::{Maintenance, OwnerNote};
+use lusd_ceph::{Errno, Maintenance, OwnerNote};
 use lusd_scsi::AccessState;
 use tokio::time::{sleep, timeout};
 
@@ -21,6 +21,24 @@ use crate::target::{Answer, Message, Op};
 use crate::world::{ProcessFault, World, lu_id, lu_name};
 
 const SECOND: Duration = Duration::from_secs(1);
+
+/// Records in the map that the `lus` command with the address `by` runs `operation`.
+async fn record_command(world: &Arc<World>, operation: Operation, by: &str) {
+    let request = Begin {
+        lu: lu_id(0),
+        operation,
+        command: format!("lus lu {operation}"),
+        by: by.parse().unwrap(),
+        observed: Observed::default(),
+        replaces: Vec::new(),
+    };
+    assert!(world.administer(|map, origin| begin(map, origin, &request)).await);
+}
+
+/// Returns the daemon that serves the LU.
+fn serving(world: &World) -> Option<Arc<Daemon>> {
+    world.nodes().iter().filter_map(|node| node.daemon()).find(|daemon| daemon.serves(0))
+}
 
 /// A handover of an LU in which another client takes the image's lock before the new owner does.
 struct Handover {
@@ -43,15 +61,7 @@ impl Handover {
         sleep(8 * SECOND).await;
         let locker = world.external_client().addr.to_string();
         if let Some(operation) = operation {
-            let request = Begin {
-                lu: lu_id(0),
-                operation,
-                command: format!("lus lu {operation}"),
-                by: locker.parse().unwrap(),
-                observed: Observed::default(),
-                replaces: Vec::new(),
-            };
-            assert!(world.administer(|map, origin| begin(map, origin, &request)).await);
+            record_command(&world, operation, &locker).await;
         } else {
             world.oracle.add_foreign(&locker);
         }
@@ -170,6 +180,36 @@ async fn new_owner_fences_a_flatten_command_that_takes_the_lock_during_a_handove
     let handover = Handover::start(Some(Operation::Flatten)).await;
     handover.assert_served_after(3 * SECOND).await;
     assert!(handover.is_fenced() && !handover.has_lock());
+}
+
+#[tokio::test(flavor = "local", start_paused = true)]
+async fn failover_of_a_clone_fences_its_flatten_command_although_that_has_no_lock() {
+    for is_clone in [true, false] {
+        let world = takeover::start(2, 1).await;
+        world.rados.state().images[0].is_clone = is_clone;
+        let command = world.external_client().addr.to_string();
+        record_command(&world, Operation::Flatten, &command).await;
+        world.inject(&serving(&world).expect("an owner").node, ProcessFault::Crash { restart: 600 * SECOND });
+        sleep(5 * SECOND).await;
+        assert!(serving(&world).is_some());
+        assert_eq!(world.rados.state().is_fenced_permanently(&command, world.sim.now()), is_clone);
+    }
+}
+
+/// librbd would break the lock itself, and shorten the fence to an hour.
+#[tokio::test(flavor = "local", start_paused = true)]
+async fn new_owner_does_not_ask_for_a_lock_that_it_has_failed_to_break() {
+    let world = takeover::start(2, 1).await;
+    let lock = || world.rados.state().images[0].lock.clone();
+    let former = lock();
+    world.rados.state().images[0].break_error = Some(Errno::EIO);
+    world.inject(&serving(&world).expect("an owner").node, ProcessFault::Crash { restart: 600 * SECOND });
+    sleep(90 * SECOND).await;
+    assert!(lock() == former && serving(&world).is_none());
+    world.rados.state().images[0].break_error = None;
+    sleep(90 * SECOND).await;
+    assert!(serving(&world).is_some());
+    assert_eq!(world.sim.violation().map(|violation| violation.to_string()), None);
 }
 
 #[tokio::test(flavor = "local", start_paused = true)]
