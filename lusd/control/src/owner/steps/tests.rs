@@ -110,6 +110,12 @@ fn takeover_of_a_rolled_back_record_uses_an_lu_epoch_above_the_last_one_served()
 }
 
 #[test]
+fn lu_is_not_served_twice_under_one_lu_epoch() {
+    assert_eq!(Facts { served: Epoch(3), ..ours() }.next(), Step::Open);
+    assert!(matches!(Facts { served: Epoch(4), ..ours() }.next(), Step::Wait(Obstacle::Record(_))));
+}
+
+#[test]
 fn takeover_never_fences_the_daemons_own_client() {
     for state in [
         LuState::Lost { holder: holder("a", 2) },
