@@ -79,6 +79,20 @@ fn first_write_to_a_namespace_needs_a_new_ping() {
 }
 
 #[test]
+fn writer_role_survives_the_clean_up_that_further_roles_cause() {
+    let fabric = Fabric::start();
+    let (mut old, mut new, mut other) = (fabric.host(OWNER), fabric.host(OWNER), fabric.other_host(OWNER));
+    for nsid in [1, 2] {
+        old.good(write(0, &OLD).dword(1, nsid));
+        other.good(write(8, &OLD).dword(1, nsid));
+    }
+    fail_over(&mut old, &mut new);
+    let id = old.submit(write(0, &OLD));
+    old.assert_path_error(id);
+    new.assert_reads(0, &NEW);
+}
+
+#[test]
 fn answer_to_a_ping_is_void_once_another_path_has_written() {
     with_two_paths(|_, mut old, mut new| {
         fail_over(&mut old, &mut new);
