@@ -126,10 +126,11 @@ impl Running {
 }
 
 impl Scheduler {
-    /// Runs until the daemon stops.
+    /// Runs until the daemon or its leader election stops.
     pub async fn run(self) {
         let mut leads = self.leads.clone();
-        while leads.wait_for(Option::is_some).await.is_ok() {
+        // A closed channel keeps its last term.
+        while leads.wait_for(Option::is_some).await.is_ok() && leads.has_changed().is_ok() {
             tokio::select! {
                 _ = async { tokio::join!(self.run_schedules(), self.sweep()) } => return,
                 () = async { drop(leads.wait_for(Option::is_none).await) } => {}

@@ -38,6 +38,19 @@ fn store() -> MapStore {
     MapStore::with_objects(Arc::new(Memory::default()), "client.test", uuid::Uuid::nil().to_string())
 }
 
+#[tokio::test]
+async fn scheduler_of_a_leader_ends_with_the_election() {
+    let store = store();
+    store.create().await.unwrap();
+    let (_follower, maps) = watch::channel(store.latest().await.unwrap());
+    let (election, leads) = watch::channel(Some(1));
+    let scheduler = tokio::spawn(Scheduler { store, maps, leads, health_checks: Arc::default() }.run());
+    tokio::task::yield_now().await;
+    assert!(!scheduler.is_finished());
+    drop(election);
+    tokio::time::timeout(Duration::from_secs(10), scheduler).await.expect("the scheduler ends").unwrap();
+}
+
 #[tokio::test(start_paused = true)]
 async fn only_the_schedule_that_repeatedly_crashes_the_leader_is_suspended() {
     let [bad, good] = ["group:bad", "group:good"].map(|scope| run_of(&scope.parse().unwrap()).schedule);
