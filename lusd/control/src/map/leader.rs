@@ -118,8 +118,18 @@ pub struct Driver {
     /// Set after a lease operation, map update or fence has failed. No new one starts until the next one-second tick.
     pause: bool,
     poll_count: u32,
-    leads: watch::Sender<Option<u64>>,
+    leads: TermPublisher,
     health_checks: Option<Arc<HealthChecks>>,
+}
+
+/// Withdraws the term when the election stops. A closed channel keeps its last value, so the leader's other tasks
+/// would go on.
+struct TermPublisher(watch::Sender<Option<u64>>);
+
+impl Drop for TermPublisher {
+    fn drop(&mut self) {
+        self.0.send_replace(None);
+    }
 }
 
 impl Driver {
@@ -159,7 +169,7 @@ impl Driver {
             fencing: None,
             pause: false,
             poll_count: 0,
-            leads,
+            leads: TermPublisher(leads),
             health_checks: None,
         }
     }
@@ -450,7 +460,7 @@ impl Driver {
 
     fn publish_term(&self) {
         let term = self.term();
-        self.leads.send_if_modified(|leads| {
+        self.leads.0.send_if_modified(|leads| {
             let changed = *leads != term;
             if let (true, Some(before), None) = (changed, *leads, term) {
                 info!(term = before, "no longer the leader");

@@ -93,7 +93,7 @@ impl Fixture {
 
     /// Returns the daemons that consider themselves the leader.
     fn leaders(&self) -> Vec<usize> {
-        let leads = |node: &Node| !node.driver.is_finished() && node.leads.borrow().is_some();
+        let leads = |node: &Node| node.leads.borrow().is_some();
         (0..self.nodes.len()).filter(|n| leads(&self.nodes[*n])).collect()
     }
 
@@ -155,6 +155,16 @@ impl Fixture {
 
 async fn seconds(n: u64) {
     tokio::time::sleep(Duration::from_secs(n)).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn leader_withdraws_its_term_when_the_election_stops() {
+    let fixture = Fixture::new(&["a"]).await;
+    seconds(8).await;
+    assert_eq!(fixture.leaders(), [0]);
+    fixture.kill(0);
+    seconds(1).await;
+    assert_eq!(*fixture.nodes[0].leads.borrow(), None);
 }
 
 #[tokio::test(start_paused = true)]
