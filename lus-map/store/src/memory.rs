@@ -56,6 +56,7 @@ struct State {
     /// Clients to which notifies are not delivered.
     notifies_blocked: BTreeSet<String>,
     reads: usize,
+    read_delay: Option<Duration>,
     /// While this is set, requests are never answered.
     pool_is_lost: bool,
 }
@@ -173,6 +174,11 @@ impl Memory {
         delivered.map(drop).ok_or_else(|| error(op, object, Errno::ETIMEDOUT))
     }
 
+    /// Makes each later read take `delay`.
+    pub fn delay_reads(&self, delay: Duration) {
+        self.state().read_delay = Some(delay);
+    }
+
     /// Returns the number of reads performed so far.
     pub fn reads(&self) -> usize {
         self.state().reads
@@ -240,6 +246,10 @@ impl Objects for Memory {
     fn read<'a>(&'a self, object: &'a str, read: Read) -> Boxed<'a, Result<ReadReply, Error>> {
         Box::pin(async move {
             while self.deliver("read", object).await.is_err() {}
+            let delay = self.state().read_delay;
+            if let Some(delay) = delay {
+                tokio::time::sleep(delay).await;
+            }
             let act = self.state().before_reads.pop_front().flatten();
             if let Some(act) = act {
                 act(self);

@@ -1,5 +1,7 @@
 //! Tracks map changes with a RADOS watch, with a slow poll as a fallback.
 
+use std::collections::VecDeque;
+use std::convert::Infallible;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,6 +24,8 @@ use crate::store::MapStore;
 /// Maximum number of map change notifies that are held unacknowledged until the daemon has applied the new epoch.
 /// Further notifies get an empty acknowledgement immediately.
 const PENDING_ACKS_MAX: usize = 64;
+/// Number of watch events that are put aside during a read of the map. Further ones, and probes, wait in the watch.
+const DEFERRED_MAX: usize = 64;
 /// Number of announced resizes by which a subscriber may fall behind.
 const RESIZES_MAX: usize = 64;
 
@@ -130,6 +134,7 @@ impl MapWatch {
             reports: reports.subscribe(),
             resizes: resizes.clone(),
             pending: Vec::new(),
+            deferred: VecDeque::new(),
         };
         Ok(Self {
             maps,
@@ -215,6 +220,8 @@ struct Follower {
     resizes: broadcast::Sender<LuId>,
     /// Notifies not yet acknowledged, each with the map epoch that the daemon must apply before acknowledging.
     pending: Vec<(Epoch, Acknowledge)>,
+    /// Events of the current watch that arrived during a read of the map.
+    deferred: VecDeque<ObjectEvent>,
 }
 
 impl Follower {
@@ -238,7 +245,12 @@ impl Follower {
                     Ok(()) => Event::WatchToggled,
                     Err(_) => return,
                 },
-                event = next(&mut self.watched) => Event::Watch(event),
+                event = async {
+                    match self.deferred.pop_front() {
+                        Some(event) => event,
+                        None => next(&mut self.watched).await,
+                    }
+                } => Event::Watch(event),
             };
             self.handle(event).await;
         }
@@ -250,7 +262,7 @@ impl Follower {
             Event::WatchToggled => {
                 if !*self.watch_enabled.borrow_and_update() {
                     tracing::warn!("dropping the watch on the map");
-                    self.watched = None;
+                    self.drop_watch();
                 }
                 self.resync().await;
             }
@@ -337,8 +349,13 @@ impl Follower {
 
     fn on_watch_error(&mut self, error: StoreError) {
         tracing::warn!(%error, "the watch on the map failed; re-establishing it");
-        self.watched = None;
+        self.drop_watch();
         self.report(Err(error));
+    }
+
+    fn drop_watch(&mut self) {
+        self.watched = None;
+        self.deferred.clear();
     }
 
     /// Re-establishes the watch if necessary, refreshes the map and publishes the status.
@@ -360,7 +377,12 @@ impl Follower {
 
     async fn refresh(&mut self) -> Result<(), StoreError> {
         let known = Arc::clone(&self.maps.borrow());
-        let latest = self.store.refresh(&known).await?;
+        let store = self.store.clone();
+        let latest = tokio::select! {
+            biased;
+            latest = store.refresh(&known) => latest?,
+            never = self.answer_probes() => match never {},
+        };
         self.maps.send_if_modified(|map| {
             let newer = latest.epoch() > map.epoch();
             if newer {
@@ -369,6 +391,27 @@ impl Follower {
             newer
         });
         Ok(())
+    }
+
+    /// Answers probes during a read of the map, and defers all other events. The answers end with the watch's timeout,
+    /// because a daemon that cannot read the map at all must look dead.
+    async fn answer_probes(&mut self) -> Infallible {
+        let deadline = Instant::now() + self.options.timeout;
+        while self.deferred.len() < DEFERRED_MAX
+            && !matches!(self.deferred.back(), Some(ObjectEvent::Broken(_)))
+            && Instant::now() < deadline
+            && let Ok(event) = tokio::time::timeout_at(deadline, next(&mut self.watched)).await
+        {
+            match event {
+                ObjectEvent::Notify(payload, acknowledge)
+                    if probe::is_probe(&payload) && *self.watch_enabled.borrow() =>
+                {
+                    acknowledge(probe::encode_reply(self.options.name.as_ref()).as_bytes());
+                }
+                event => self.deferred.push_back(event),
+            }
+        }
+        std::future::pending().await
     }
 
     fn report(&mut self, result: Result<(), StoreError>) {

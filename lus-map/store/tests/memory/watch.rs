@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use lus_map::activity::LoadReport;
 use lus_map::change::target;
-use lus_map::{Epoch, INCREMENTS_KEPT, Iqn, LusMap, MAP_OBJECT};
+use lus_map::{Epoch, INCREMENTS_KEPT, InstanceKey, Iqn, LusMap, MAP_OBJECT};
 use lus_map_store::memory::Memory;
 use lus_map_store::{
     AckWhen, ActivityReplies, ActivityReporter, MapStore, MapWatch, NotifyOutcome, StoreError, WatchOptions,
 };
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 const FSID: &str = "19870b3c-8b62-466d-9486-786ae60cd7f7";
 
@@ -212,4 +212,57 @@ async fn a_change_does_not_wait_for_a_watcher_that_is_slow_to_acknowledge() {
     assert_eq!(begun.elapsed(), Duration::ZERO);
     assert_eq!(updated.wait_for_watchers().await.missing, 1);
     assert_eq!(begun.elapsed(), Duration::from_secs(1));
+}
+
+/// Starts the watch of a daemon whose first poll has just begun, and takes `delay`.
+async fn start_with_slow_poll(delay: Duration) -> (Memory, MapStore, MapWatch) {
+    let name = Some(InstanceKey { id: "a".parse().unwrap(), up_from: Epoch(1) });
+    let options = WatchOptions { name, ..WatchOptions::default() };
+    let poll = options.poll;
+    let (memory, writer, watch) = start(options).await;
+    memory.delay_reads(delay);
+    sleep(poll + Duration::from_millis(1)).await;
+    memory.delay_reads(Duration::ZERO);
+    (memory, writer, watch)
+}
+
+async fn answers_probe(store: &MapStore) -> bool {
+    !store.probe_daemons().await.unwrap().present.is_empty()
+}
+
+#[tokio::test(start_paused = true)]
+async fn probe_overtakes_a_slow_read_and_the_notify_that_waits_for_it() {
+    let (_memory, writer, watch) = start_with_slow_poll(Duration::from_secs(4)).await;
+    let begun = Instant::now();
+    let probe = async {
+        sleep(Duration::from_millis(100)).await;
+        (answers_probe(&writer).await, watch.map().epoch())
+    };
+    let ((map, _), probed) = tokio::join!(change(&writer, 1), probe);
+    assert_eq!(probed, (true, Epoch(1)));
+    wait_for_epoch(&watch, map.epoch()).await;
+    assert!(begun.elapsed() < Duration::from_secs(5));
+}
+
+#[tokio::test(start_paused = true)]
+async fn daemon_whose_read_hangs_stops_answering_probes() {
+    let (_memory, writer, _watch) = start_with_slow_poll(Duration::from_secs(3600)).await;
+    assert!(answers_probe(&writer).await);
+    sleep(WatchOptions::default().timeout).await;
+    assert!(!answers_probe(&writer).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn disabled_watch_answers_no_probe_during_a_slow_read() {
+    let (_memory, writer, watch) = start_with_slow_poll(Duration::from_secs(4)).await;
+    watch.set_watch_enabled(false);
+    assert!(!answers_probe(&writer).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn watch_that_breaks_during_a_slow_read_is_established_again() {
+    let (memory, writer, _watch) = start_with_slow_poll(Duration::from_secs(2)).await;
+    memory.break_watches();
+    sleep(Duration::from_secs(3)).await;
+    assert!(answers_probe(&writer).await);
 }
