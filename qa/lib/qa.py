@@ -20,6 +20,8 @@ import socket
 import subprocess
 import sys
 import time
+from collections.abc import Callable
+from typing import TypeVar
 
 import c_sources
 
@@ -124,6 +126,34 @@ def await_true(what, condition, seconds, pause=0.05):
         if time.monotonic() > end:
             raise Failed(f"{what}: not within {seconds} s")
         time.sleep(pause)
+
+
+LATE_TRIES = 3
+_T = TypeVar("_T")
+# The missed limits of each running `repeat_if_late`.
+_late: list[list[str]] = []
+
+
+def require_in_time(what: str, seconds: float, limit: float) -> None:
+    """Within `repeat_if_late`, a missed limit lets the try go on, so that it leaves the cluster in order."""
+    if seconds > limit:
+        message = f"{what} took {seconds:.1f} s, and the limit is {limit} s"
+        require(_late, message)
+        _late[-1].append(message)
+
+
+def repeat_if_late(action: Callable[[], _T]) -> _T:
+    """Repeats `action` if it only missed a limit of `require_in_time`. A fault delays every try, and a busy machine only some."""
+    for _ in range(LATE_TRIES):
+        _late.append([])
+        try:
+            result = action()
+        finally:
+            missed = "; ".join(_late.pop())
+        if not missed:
+            return result
+        say(f"late: {missed}")
+    raise Failed(f"all {LATE_TRIES} tries were late: {missed}")
 
 
 _children = []
