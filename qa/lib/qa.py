@@ -134,17 +134,20 @@ _T = TypeVar("_T")
 _late: list[list[str]] = []
 
 
-def require_in_time(what: str, seconds: float, limit: float) -> None:
-    """Within `repeat_if_late`, a missed limit lets the try go on, so that it leaves the cluster in order."""
-    if seconds > limit:
-        message = f"{what} took {seconds:.1f} s, and the limit is {limit} s"
+def require_timely(condition: bool, message: str) -> None:
+    """For a condition that a busy machine can spoil. Within `repeat_if_late` the try goes on, so that it leaves the cluster in order."""
+    if not condition:
         require(_late, message)
         _late[-1].append(message)
 
 
-def repeat_if_late(action: Callable[[], _T]) -> _T:
-    """Repeats `action` if it only missed a limit of `require_in_time`. A fault delays every try, and a busy machine only some."""
-    for _ in range(LATE_TRIES):
+def require_in_time(what: str, seconds: float, limit: float) -> None:
+    require_timely(seconds <= limit, f"{what} took {seconds:.1f} s, and the limit is {limit} s")
+
+
+def repeat_if_late(action: Callable[[], _T], tries: int = LATE_TRIES) -> _T:
+    """Repeats `action` if it was only late. A race can also delay only some tries, so tools/check and tools/release list them."""
+    for _ in range(tries):
         _late.append([])
         try:
             result = action()
@@ -153,7 +156,7 @@ def repeat_if_late(action: Callable[[], _T]) -> _T:
         if not missed:
             return result
         say(f"late: {missed}")
-    raise Failed(f"all {LATE_TRIES} tries were late: {missed}")
+    raise Failed(f"no try was in time: {missed}")
 
 
 _children = []

@@ -54,7 +54,7 @@ _HARNESS = "qa/lib/teuth/* qa/lus/* qa/run qa/tasks/* qa/workunits/* !qa/tasks/l
 OTHER_STEPS = (
     (
         f"{SIMULATION} *",
-        f"{_DATA_PATH} {_INITIATORS} lusd/nvme*/src/* lusd/peer/* lusd/raft/* lusd/control/src/map* lusd/control/src/owner* lusd/control/src/rados*",
+        f"{_DATA_PATH} {_INITIATORS} lusd/nvme*/src/* lusd/peer/* lusd/raft/* lusd/control/src/* lus-map/*",
         "lusd/tests/simulation/*",
     ),
     ("hostile peers", f"{_DATA_PATH} {_INITIATORS}", "lusd/tests/hostile/* lusd/tests/data_path/gateway.rs lusd/tests/data_path/initiator*"),

@@ -1,6 +1,6 @@
 """Makes a release from a clean commit: the packages, the tar archive, the Helm chart, the manual, the SBOM and SHA256SUMS.
 
-The version is that of Cargo.toml, and must have the first section of CHANGELOG.md. `tools/check --core` must have passed on
+The version is that of Cargo.toml, and must have the first section of CHANGELOG.md. `tools/check --core --ci` must have passed on
 this source, and the other steps of `--full` on an ancestor that is at most seven days older, in any work tree of this repository.
 A step that covers a file which has changed since that ancestor must pass again.
 The command lists the steps that rest on the ancestor, and prints the release's directory.

@@ -1,7 +1,7 @@
 """Decides whether the recorded runs of tools/check permit the release of a commit.
 
-The core must have passed on the commit's own source. The other steps of --full may have passed on a recent ancestor,
-unless a file that they cover has changed since."""
+The steps of --core --ci must have passed on the commit's own source. The other steps of --full may have passed on a recent
+ancestor, unless a file that they cover has changed since. Such a late change also needs the checks of the tier `changed` that cover it."""
 
 import functools
 import pathlib
@@ -28,12 +28,20 @@ _LISTED_MAX = 20
 
 def _steps(only_core: bool = False) -> list[Step]:
     plan = tiers.Tiers("cargo", None, False)
-    every = [*plan.gate(ci=True, staged=True), *plan.full()]
-    return plan.with_clusters(schedule.with_needs(every, lambda step: step.name in core_tier.STEPS or not only_core))
+    gate = plan.gate(ci=True, staged=True)
+    core = core_tier.STEPS | {step.name for step in gate}
+    return plan.with_clusters(schedule.with_needs([*gate, *plan.full()], lambda step: step.name in core or not only_core))
+
+
+def _steps_on_change() -> list[Step]:
+    """The steps that --full leaves out, and that a change of their files selects."""
+    plan = tiers.Tiers("cargo", None, False)
+    left_out = {step.name for step in plan.full(on_change=True)} - set(step_names()) - {step.name for step in plan.weekly()}
+    return [step for step in plan.full(on_change=True) if step.name in left_out]
 
 
 def step_names(only_core: bool = False) -> list[str]:
-    """The steps of --full or --core in this checkout. A record cannot name them, because it may be of one stage only."""
+    """The steps of --full or --core --ci in this checkout. A record cannot name them, because it may be of one stage only."""
     return [step.name for step in _steps(only_core)]
 
 
@@ -52,8 +60,19 @@ def require_passed(root: pathlib.Path, allowed_skips: Collection[str]) -> list[s
     resting: list[str] = []
     skips: list[str] = []
     retries: list[str] = []
-    for step in _steps():
+    # The commits of the passes that count. A change since one of them is late.
+    tested: set[str] = set()
+    required = _steps()
+    for step in (*required, *_steps_on_change()):
         name, tries = step.name, shared_results.tries_of(step, runs)
+        if step not in required:
+            late = [path for each in tested for path in changed_since(each) if changed.names_file(name, path)]
+            if not late:
+                continue
+            covering.append(name)
+            if not tries and name in allowed:
+                skips.append(f"{name}: has not run")
+                continue
         valid = [each for each in tries if not each.outdated(name, files)]
         usable = valid if valid or name in core else [each for each in tries if not objection_to(each.commit)]
         if not tries:
@@ -66,6 +85,9 @@ def require_passed(root: pathlib.Path, allowed_skips: Collection[str]) -> list[s
             problems[name] = f"covers {paths[0]}, which has changed since it ran on {result.commit}"
             covering.append(name)
         elif result.is_pass:
+            if step in required and not objection_to(result.commit):
+                tested.add(result.commit)
+            retries += [f"{name}: {result.outcome.reason}"] if result.outcome.reason.startswith(tiers.LATE) else []
             resting += [] if valid else [f"{name}: rests on the ancestor {result.commit}"]
             # A later failure matters even if its commit has been rebased away.
             later = tries[tries.index(result) :]
@@ -87,7 +109,8 @@ def require_passed(root: pathlib.Path, allowed_skips: Collection[str]) -> list[s
 def _remedy(lacking: Collection[str], core: Collection[str], covering: Collection[str]) -> str:
     if not set(lacking) <= {*core, *covering}:
         return "tools/check --full --resume, or --only STEP for a few"
-    commands = ["tools/check --core --resume"] if set(lacking) & set(core) else []
+    commands = ["tools/check --core --ci --resume"] if set(lacking) & set(core) else []
+    covering = [name for name in lacking if name in covering]
     if covering:
         commands.append(shlex.join(["tools/check", *(word for name in covering for word in ("--only", name))]))
     return ", and then ".join(commands)

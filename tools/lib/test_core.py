@@ -25,7 +25,7 @@ class Plan(unittest.TestCase):
     def test_the_core_has_its_steps_and_only_their_builds(self):
         builds = {"build", "build release", "build last release", "build test tools", "build guest 6.12"}
         self.assertEqual(set(chosen("--core")), core_tier.STEPS | builds | CLUSTER)
-        self.assertCountEqual([step.name for step in planned("--core", "--plan")], release_test.step_names(only_core=True))
+        self.assertCountEqual([step.name for step in planned("--core", "--ci", "--plan")], release_test.step_names(only_core=True))
 
     def test_the_core_is_a_part_of_full_and_shortens_no_step(self):
         self.assertLess(set(chosen("--core")), set(chosen("--full")))

@@ -159,10 +159,10 @@ class ReleaseTest(unittest.TestCase):
         self.fix_product(days=6)
         self.assert_refused("build: the product's source has changed .* part of the core")
         self.passes("core", CORE)
-        self.passes("ci", ["clippy"])
+        self.passes("only", ["microbench"])
         release.make(self.root, self.output, False)
         resting = re.findall(rf"tests +(.*): rests on the ancestor {self.tested.commit}", self.printed.getvalue())
-        self.assertCountEqual(resting, set(STEPS) - {*CORE, "clippy"})
+        self.assertCountEqual(resting, set(STEPS) - {*CORE, "microbench"})
 
     def test_a_late_fix_needs_the_steps_that_cover_its_files(self):
         # The file selects every step for --changed, but only qa/checks/shards names it.
@@ -181,13 +181,32 @@ class ReleaseTest(unittest.TestCase):
         self.passes("core", CORE)
         release.make(self.root, self.output, False)
 
+    def test_a_late_change_needs_the_lints_and_the_checks_that_full_leaves_out(self):
+        (self.root / "tools/ansible").mkdir()
+        (self.root / "tools/ansible/site.yml").write_text("fix")
+        self.git("add", ".")
+        self.git("commit", "-m", "Fix")
+        self.assert_refused("tools: its files have changed")
+        self.passes("core", CORE)
+        with self.assertRaisesRegex(Failure, "qa ansible: has not run") as refusal:
+            release.make(self.root, self.output, False)
+        self.assertEqual(re.findall(r"--only '([^']+)'", refusal.exception.todo), ["qa ansible"])
+        release.make(self.root, self.root / "target/skipped", False, ["qa ansible"])
+        self.passes("only", ["qa ansible"])
+        release.make(self.root, self.output, False)
+
+    def test_a_late_try_is_listed(self):
+        self.tested.record("qa images", Outcome(passed=1, reason="late: the pause took 6 s"), 1)
+        release.make(self.root, self.output, False)
+        self.assertIn("qa images: late: the pause took 6 s", self.printed.getvalue())
+
     def test_full_may_have_run_in_another_work_tree(self):
         other = pathlib.Path(self.enterContext(tempfile.TemporaryDirectory())) / "other tree"
         self.git("worktree", "add", "--detach", other)
         self.tested.path.unlink()
         self.fix_product()
         self.passes("core", CORE)
-        self.assert_refused("tools: has not run")
+        self.assert_refused("microbench: has not run")
         self.passes("full", STEPS, other)
         release.make(self.root, self.output, False)
 
@@ -198,7 +217,7 @@ class ReleaseTest(unittest.TestCase):
             self.passes("full", STEPS)
             self.fix_product(*words, days=days)
             self.passes("core", CORE)
-            self.assert_refused(f"tools: .*, which {reason}")
+            self.assert_refused(f"microbench: .*, which {reason}")
 
     def test_a_failure_on_the_ancestor_needs_a_later_pass(self):
         self.tested.record("qa cli", Outcome(failed=1), 1)
@@ -213,10 +232,10 @@ class ReleaseTest(unittest.TestCase):
 
     def test_the_ancestor_does_not_excuse_a_later_failure(self):
         self.fix_product()
-        self.passes("ci", []).record("clippy", Outcome(failed=1), 1)
+        self.passes("only", []).record("microbench", Outcome(failed=1), 1)
         for _ in range(2):
             self.passes("core", CORE)
-            self.assert_refused("clippy: failed")
+            self.assert_refused("microbench: failed")
             self.fix_product()
 
     def test_a_shorter_step_does_not_stand_for_the_core(self):

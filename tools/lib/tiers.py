@@ -37,6 +37,8 @@ _packages_of = runpy.run_path(str(QA / "lib" / "prerequisites.py"))["of"]
 BUILD, BUILD_RELEASE, BUILD_LAST_RELEASE = "build", "build release", "build last release"
 BUILD_TOOLS, BUILD_MICRO, BUILD_SIMULATION = "build test tools", "build microbench", "build simulation"
 BUILD_EARLIER_RELEASE = "build earlier release"
+# Begins the line with which `qa.repeat_if_late` reports a repeated try.
+LATE = "late: "
 # The suite upgrade starts from the last release. qa/checks/upgrade also starts from the release before it.
 LAST_RELEASE, LAST_RELEASE_COMMIT, EARLIER_RELEASE_COMMIT = "0.10", "d559910", "dbe0248"
 
@@ -421,7 +423,10 @@ class Tiers:
             # tools/check installs everything that these tiers need, so their checks have no reason to skip.
             if status == SKIPPED_STATUS and check.tier not in DEV_TIERS:
                 return Outcome(skipped=1, reason=" ".join(ui.tail(log, 1)) or "no reason given")
-            return steps.by_status(status, log)
+            outcome: Outcome = steps.by_status(status, log)
+            if outcome.passed:
+                outcome.reason = "; ".join(re.findall(rf"(?m)^\[[ \d.]+\] ({LATE}.*)", log.read_text(errors="replace")))
+            return outcome
 
         def run(context: Context) -> Outcome:
             outcome = steps.run_command(context, [check.path], {**environment, **(cluster.exports() if cluster else {})}, check.limit, judge)
