@@ -1,7 +1,7 @@
 """Decides whether the recorded runs of tools/check permit the release of a commit.
 
 The steps of --core --ci must have passed on the commit's own source. The other steps of --full may have passed on a recent
-ancestor, unless a file that they cover has changed since. Such a late change also needs the checks of the tier `changed` that cover it."""
+ancestor, unless a file that they cover has changed since. Such a late change also needs the steps outside --full that --changed selects for it."""
 
 import functools
 import pathlib
@@ -35,9 +35,8 @@ def _steps(only_core: bool = False) -> list[Step]:
 
 def _steps_on_change() -> list[Step]:
     """The steps that --full leaves out, and that a change of their files selects."""
-    plan = tiers.Tiers("cargo", None, False)
-    left_out = {step.name for step in plan.full(on_change=True)} - set(step_names()) - {step.name for step in plan.weekly()}
-    return [step for step in plan.full(on_change=True) if step.name in left_out]
+    in_full = step_names()
+    return [step for step in tiers.Tiers("cargo", None, False).full(on_change=True) if step.name not in in_full]
 
 
 def step_names(only_core: bool = False) -> list[str]:
@@ -70,9 +69,6 @@ def require_passed(root: pathlib.Path, allowed_skips: Collection[str]) -> list[s
             if not late:
                 continue
             covering.append(name)
-            if not tries and name in allowed:
-                skips.append(f"{name}: has not run")
-                continue
         valid = [each for each in tries if not each.outdated(name, files)]
         usable = valid if valid or name in core else [each for each in tries if not objection_to(each.commit)]
         if not tries:
@@ -96,6 +92,9 @@ def require_passed(root: pathlib.Path, allowed_skips: Collection[str]) -> list[s
             skips.append(f"{name}: skipped: {result.outcome.reason}")
         else:
             problems[name] = f"skipped: {result.outcome.reason}"
+        # The absence of a step outside --full can be accepted, but not its failure.
+        if step not in required and name in allowed and name in problems and not any(each.outcome.failed for each in (*usable[-1:], *tries[-1:])):
+            skips.append(f"{name}: {problems.pop(name)}")
     if problems:
         lines = [f"{name}: {problem}" for name, problem in problems.items()]
         more = [f"and {len(lines) - _LISTED_MAX} more"] if len(lines) > _LISTED_MAX else []

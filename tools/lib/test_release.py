@@ -195,6 +195,22 @@ class ReleaseTest(unittest.TestCase):
         self.passes("only", ["qa ansible"])
         release.make(self.root, self.output, False)
 
+    def test_a_late_change_needs_the_checks_of_the_weekly_run_that_cover_it(self):
+        (self.root / "qa/checks").mkdir(parents=True)
+        for text in ("first fix", "second fix"):
+            (self.root / "qa/checks/vstart-hosts").write_text(text)
+            self.git("add", ".")
+            self.git("commit", "-m", "Fix")
+            self.passes("core", CORE)
+            self.assert_refused("qa vstart-hosts: ")
+            release.make(self.root, self.root / "target" / text, False, ["qa vstart-hosts"])
+            self.assertRegex(self.printed.getvalue().rpartition("qa vstart-hosts: ")[2], "^has not run" if text == "first fix" else "^covers ")
+            run = self.passes("only", ["qa vstart-hosts"])
+        release.make(self.root, self.root / "target/passed", False)
+        run.record("qa vstart-hosts", Outcome(failed=1), 1)
+        with self.assertRaisesRegex(Failure, "qa vstart-hosts: failed on"):
+            release.make(self.root, self.output, False, ["qa vstart-hosts"])
+
     def test_a_late_try_is_listed(self):
         self.tested.record("qa images", Outcome(passed=1, reason="late: the pause took 6 s"), 1)
         release.make(self.root, self.output, False)
