@@ -156,6 +156,20 @@ class Admission(InFolder):
             with self.assertRaises(Failure):
                 planned(*words)
 
+    def test_a_check_may_take_three_times_as_long_as_measured(self):
+        def limit(seconds):
+            measured = {"qa operations": Times(seconds, 1, "c")} if seconds else {}
+            (step,) = (step for step in planned("--full") if step.name == "qa operations")
+            with (
+                unittest.mock.patch.object(step_times, "load", return_value=measured),
+                unittest.mock.patch.object(steps, "run_command", return_value=Outcome(passed=1)) as run_command,
+            ):
+                step.run(None)
+            return run_command.call_args.args[3]
+
+        own = tiers.Check.read(tiers.QA / "checks/operations").limit
+        self.assertEqual([limit(None), limit(1), limit(own)], [own, own, 3 * own])
+
     def test_the_table_takes_only_measurements_of_steps_that_passed(self):
         files = sources.Sources(self.folder, dict)
         table, run = self.folder / "table.json", results.Run(self.folder / "full.json", "c", files, {})

@@ -16,6 +16,7 @@ import build
 import deny
 import layout
 import packages
+import step_times
 import steps
 import ui
 from build import ROOT
@@ -149,6 +150,8 @@ LIMIT_SUITE = 1800
 LIMIT_BACKGROUND = 3 * 3600
 LIMIT_SOAK_JOB = 5400
 LIMIT_SOAK = 12 * 3600
+# A check may take this many times its measured time, even if it has outgrown its own limit.
+SLOWDOWN_MAX = 3
 SKIPPED_STATUS = 77
 
 Judge = Callable[[int, pathlib.Path], Outcome]
@@ -417,7 +420,7 @@ class Tiers:
         return run
 
     def _check(self, check: Check, shared: SharedCluster, environment: Mapping[str, str], needs: tuple[str, ...], prefix: str = "qa") -> Step:
-        cluster = shared if check.uses_shared_cluster else None
+        name, cluster = f"{prefix} {check.path.name}", shared if check.uses_shared_cluster else None
 
         def judge(status: int, log: pathlib.Path) -> Outcome:
             # tools/check installs everything that these tiers need, so their checks have no reason to skip.
@@ -429,11 +432,13 @@ class Tiers:
             return outcome
 
         def run(context: Context) -> Outcome:
-            outcome = steps.run_command(context, [check.path], {**environment, **(cluster.exports() if cluster else {})}, check.limit, judge)
+            measured = step_times.load().get(name)
+            limit = max(check.limit, round(SLOWDOWN_MAX * measured.seconds) if measured else 0)
+            outcome = steps.run_command(context, [check.path], {**environment, **(cluster.exports() if cluster else {})}, limit, judge)
             stopped = cluster.stopped() if cluster else []
             return Outcome(failed=1, reason=f"it left {' '.join(stopped)} not running") if stopped and outcome.passed else outcome
 
-        return Step(f"{prefix} {check.path.name}", run, cluster=cluster, beside=check.beside, needs=needs, cores_min=check.cores_min)
+        return Step(name, run, cluster=cluster, beside=check.beside, needs=needs, cores_min=check.cores_min)
 
     def _layout(self, context: Context) -> Outcome:
         begun = time.thread_time()
