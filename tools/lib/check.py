@@ -255,6 +255,7 @@ def _run(options):
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
         raise Failure("tools/check is already running in this checkout", "wait for it, or use another clone") from None
+    run.keep_copy()
     # If the installation fails, --resume must find this run and not the one before it.
     run.begin(chosen)
     needed = [packages.BUILD, packages.VENV, packages.TESTS]

@@ -9,6 +9,7 @@ It does not tag or publish; CONTRIBUTING.md has the whole procedure."""
 import argparse
 import hashlib
 import pathlib
+import signal
 import subprocess
 import sys
 import tarfile
@@ -25,6 +26,8 @@ from ui import Failure, progress, report
 
 CHECKSUMS = "SHA256SUMS"
 CHART = "tools/helm/lus"
+# For an interrupted tool to end its programs and to remove its files.
+_GRACE_SECONDS = 10
 
 
 def main() -> int:
@@ -35,12 +38,16 @@ def main() -> int:
     parser.add_argument("--install", action="store_true", help="install missing Debian packages, and Rust's library for arm64")
     parser.add_argument("--allow-skip", action="append", default=[], metavar="STEP", help="accept that this step was skipped (repeatable)")
     options = parser.parse_args()
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
         output = options.output or build.target_dir() / "dist" / package.cargo_version(build.ROOT)
         make(build.ROOT, output.resolve(), options.install, options.allow_skip, options.arch or ())
     except (Failure, OSError) as error:
         report(error if isinstance(error, Failure) else Failure(str(error)), parser.prog)
         return 1
+    except KeyboardInterrupt:
+        report(Failure("interrupted"), parser.prog)
+        return 130
     print(output)
     return 0
 
@@ -119,10 +126,20 @@ def _check_changelog(changelog: str, version: str) -> None:
 
 def _run(tool: pathlib.Path, *arguments: str) -> str:
     """Returns a tool's standard output. Its progress and errors go to the terminal."""
-    done = subprocess.run([tool, *arguments], stdout=subprocess.PIPE, text=True, check=False)
-    if done.returncode != 0:
+    with subprocess.Popen([tool, *arguments], stdout=subprocess.PIPE, text=True) as child:
+        try:
+            printed = child.communicate()[0]
+        except KeyboardInterrupt:
+            child.send_signal(signal.SIGINT)
+            try:
+                child.wait(_GRACE_SECONDS)
+            except subprocess.TimeoutExpired:
+                child.kill()
+                child.wait()
+            raise
+    if child.returncode != 0:
         raise Failure(f"tools/{tool.name} failed, see above")
-    return done.stdout.strip()
+    return printed.strip()
 
 
 def _archive(folder: pathlib.Path, archive: pathlib.Path, top: str) -> None:

@@ -24,6 +24,7 @@ from ui import Failure
 # Between the dates of the two commits.
 ANCESTOR_DAYS_MAX = 7
 _LISTED_MAX = 20
+_FAILED = "failed on"
 
 
 def _steps(only_core: bool = False) -> list[Step]:
@@ -45,9 +46,10 @@ def step_names(only_core: bool = False) -> list[str]:
 
 
 def require_passed(root: pathlib.Path, allowed_skips: Collection[str]) -> list[str]:
-    """Fails unless each step's newest result is a pass. Returns a line for each step that rests on an ancestor, each skip and each failed try."""
+    """Fails unless each step's newest result is a pass. Returns a line for each step that rests on an ancestor, each skip and each failure."""
     commit, files = results.commit_of(root), sources.Sources.of(root)
-    runs = [run for tree in _work_trees(root) for run in results.Run.all(tree / tiers.RUNS.relative_to(ROOT), commit, files)]
+    folders = [tree / tiers.RUNS.relative_to(ROOT) / part for tree in _work_trees(root) for part in ("", results.EARLIER)]
+    runs = [run for folder in folders for run in results.Run.all(folder, commit, files)]
     if not runs:
         raise Failure("the release test has not run in this checkout or its other work trees", "run tools/check --full")
     core, allowed = step_names(only_core=True), {*tiers.ALLOWED_SKIPS, *allowed_skips}
@@ -61,14 +63,18 @@ def require_passed(root: pathlib.Path, allowed_skips: Collection[str]) -> list[s
     retries: list[str] = []
     # The commits of the passes that count. A change since one of them is late.
     tested: set[str] = set()
-    required = _steps()
-    for step in (*required, *_steps_on_change()):
+    judged: set[str] = set()
+    required, on_change = _steps(), _steps_on_change()
+    if unknown := set(allowed_skips) - {step.name for step in (*required, *on_change)}:
+        raise Failure(f"--allow-skip: the release test has no step '{min(unknown)}'", "give the whole name, as tools/check --full --list prints it")
+    for step in (*required, *on_change):
         name, tries = step.name, shared_results.tries_of(step, runs)
         if step not in required:
             late = [path for each in tested for path in changed_since(each) if changed.names_file(name, path)]
             if not late:
                 continue
             covering.append(name)
+        judged.add(name)
         valid = [each for each in tries if not each.outdated(name, files)]
         usable = valid if valid or name in core else [each for each in tries if not objection_to(each.commit)]
         if not tries:
@@ -76,7 +82,7 @@ def require_passed(root: pathlib.Path, allowed_skips: Collection[str]) -> list[s
         elif not usable:
             problems[name] = f"{tries[-1].outdated(name, files)}, {'and it is part of the core' if name in core else objection_to(tries[-1].commit)}"
         elif (result := usable[-1]).outcome.failed:
-            problems[name] = f"failed on {result.commit}"
+            problems[name] = f"{_FAILED} {result.commit}"
         elif result.is_pass and not valid and (paths := [path for path in changed_since(result.commit) if changed.names_file(name, path)]):
             problems[name] = f"covers {paths[0]}, which has changed since it ran on {result.commit}"
             covering.append(name)
@@ -90,19 +96,31 @@ def require_passed(root: pathlib.Path, allowed_skips: Collection[str]) -> list[s
             retries += [each.retry_line(name) for each in tries if each.outcome.failed and (each.product == result.product or each in later)]
         elif name in allowed:
             skips.append(f"{name}: skipped: {result.outcome.reason}")
+            skips += [_failure_line(name, each) for each in usable if each.outcome.failed]
         else:
             problems[name] = f"skipped: {result.outcome.reason}"
         # The absence of a step outside --full can be accepted, but not its failure.
         if step not in required and name in allowed and name in problems and not any(each.outcome.failed for each in (*usable[-1:], *tries[-1:])):
             skips.append(f"{name}: {problems.pop(name)}")
     if problems:
-        lines = [f"{name}: {problem}" for name, problem in problems.items()]
+        # A change of the product outdates the whole core, which would fill the list.
+        lines = [f"{name}: {problems[name]}" for name in sorted(problems, key=lambda name: (not problems[name].startswith(_FAILED), name in core))]
         more = [f"and {len(lines) - _LISTED_MAX} more"] if len(lines) > _LISTED_MAX else []
         raise Failure(
             "\n  ".join([f"these steps of the release test have not passed for {commit}:", *lines[:_LISTED_MAX], *more]),
             f"run {_remedy(problems.keys(), core, covering)}; --allow-skip STEP accepts a skip",
         )
-    return [*resting, *skips, *retries]
+    return [*resting, *skips, *retries, *_other_failures(runs, judged, files.product)]
+
+
+def _failure_line(name: str, result: results.Result) -> str:
+    return f"{name}: {_FAILED} {result.commit}: {result.outcome.reason or 'a test failed'}"
+
+
+def _other_failures(runs: list[results.Run], judged: set[str], product: str) -> list[str]:
+    """The failures on this product of steps that the release does not need, such as those of --soak. A pass with another seed excuses none."""
+    failures = [(name, each) for run in runs for name, tries in run.failures.items() for each in tries]
+    return sorted({_failure_line(name, each) for name, each in failures if name not in judged and each.product == product})
 
 
 def _remedy(lacking: Collection[str], core: Collection[str], covering: Collection[str]) -> str:

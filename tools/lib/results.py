@@ -1,8 +1,9 @@
-"""The stored results of tools/check, from which `--resume` continues. Each tier keeps its last run."""
+"""The stored results of tools/check, from which `--resume` continues. Each tier has its last run, and copies of earlier ones."""
 
 import dataclasses
 import json
 import pathlib
+import shutil
 import subprocess
 import time
 from collections.abc import Sequence
@@ -13,6 +14,8 @@ from steps import Outcome, Step
 from ui import Failure
 
 DIRTY = "-dirty"
+# The subfolder with the copies of earlier runs, and how long they stay.
+EARLIER, EARLIER_DAYS = "earlier", 30
 
 
 @dataclasses.dataclass(frozen=True)
@@ -50,7 +53,10 @@ class Result:
 
 
 def _result(stored: dict[str, Any]) -> Result:
-    return Result(**stored | {"outcome": Outcome(**stored["outcome"])})
+    result = Result(**stored | {"outcome": Outcome(**stored["outcome"])})
+    if not all(isinstance(number, int | float) for number in (result.outcome.passed, result.outcome.failed, result.outcome.skipped, result.ended)):
+        raise ValueError("a count or a time is not a number")
+    return result
 
 
 def commit_of(root: pathlib.Path) -> str:
@@ -124,6 +130,18 @@ class Run:
         stored = {"selection": self.selection, "fresh_seed": self.fresh_seed, "results": self.results, "failures": self.failures}
         partial.write_text(json.dumps(stored, default=dataclasses.asdict, indent=1))
         partial.replace(self.path)
+
+    def keep_copy(self) -> None:
+        """Copies what is stored before this invocation changes it. A release needs those passes, and must see those failures."""
+        folder = self.path.parent / EARLIER
+        folder.mkdir(parents=True, exist_ok=True)
+        for path in folder.iterdir():
+            if time.time() - path.stat().st_mtime > EARLIER_DAYS * 24 * 3600:
+                path.unlink()
+        if self.path.exists():
+            copy = folder / f"{self.path.stem}-{time.time_ns()}.json"
+            shutil.copy(self.path, copy.with_suffix(".partial"))
+            copy.with_suffix(".partial").replace(copy)
 
     def has_passed(self, name: str) -> bool:
         return name in self.results and self.results[name].is_pass

@@ -17,7 +17,7 @@ def tries_of(step: Step, runs: Sequence[Run]) -> list[Result]:
         if step.name in run.results and (cluster is None or run.has_passed(cluster.stop_step)):
             found.append(run.results[step.name])
     # A run also holds copies of the results that it has adopted.
-    unique = [result for index, result in enumerate(found) if result not in found[:index]]
+    unique = {repr(result): result for result in found}.values()
     return sorted((result for result in unique if result.reduced == step.reduced), key=lambda result: result.ended)
 
 

@@ -2,7 +2,10 @@
 
 import contextlib
 import io
+import pathlib
+import tempfile
 import unittest
+import unittest.mock
 
 import build
 import check
@@ -11,6 +14,7 @@ import release_test
 import results
 import sources
 import step_times
+import steps
 import tiers
 from schedule import Stage
 from steps import Outcome
@@ -41,6 +45,19 @@ class Plan(unittest.TestCase):
         core = chosen("--core")
         self.assertEqual((core["build last release"].stage, core["build last release"].background), (Stage.CHECKS, True))
         self.assertIn("build last release", core["suite upgrade"].needs)
+
+
+class EarlierRuns(unittest.TestCase):
+    def test_a_run_keeps_a_copy_of_the_one_that_it_replaces(self):
+        work = pathlib.Path(self.enterContext(tempfile.TemporaryDirectory()))
+        self.enterContext(unittest.mock.patch.multiple(tiers, WORK=work, RUNS=work / "runs"))
+        self.enterContext(unittest.mock.patch.multiple(check, packages=unittest.mock.DEFAULT, unpacked=unittest.mock.DEFAULT, fcntl=unittest.mock.DEFAULT))
+        self.enterContext(unittest.mock.patch.object(steps, "run_all", lambda chosen, _logs, run, *_, **__: run.record(chosen[-1].name, Outcome(failed=1), 1)))
+        with contextlib.redirect_stderr(io.StringIO()):
+            for name in ("layout", "mgr module"):
+                check._run(check._parser().parse_args(["--only", name]))
+        (earlier,) = results.Run.all(work / "runs" / results.EARLIER, "", sources.Sources(work, dict))
+        self.assertEqual(list(earlier.results), ["layout"])
 
 
 class AcrossTiers(RecordedRuns):

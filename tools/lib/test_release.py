@@ -5,12 +5,14 @@ import io
 import os
 import pathlib
 import re
+import signal
 import tarfile
 import tempfile
 import time
 import unittest
 import unittest.mock
 
+import build
 import cross
 import release
 import release_test
@@ -69,6 +71,12 @@ class ReleaseTest(unittest.TestCase):
         run = results.Run(root / f"target/check/runs/{tier}.json", commit, files, {}, passed)
         run.save()
         return run
+
+    def runs_only(self, name, outcome):
+        """Like `tools/check --only`, which replaces the last such run."""
+        run = results.Run.new(self.root / "target/check/runs/only.json", results.commit_of(self.root), sources.Sources.of(self.root), {"only": [name]})
+        run.keep_copy()
+        run.record(name, outcome, 1)
 
     def fix_product(self, *words, days=0):
         with (self.root / "Cargo.toml").open("a") as file:
@@ -266,6 +274,47 @@ class ReleaseTest(unittest.TestCase):
         self.tested.record("qa rpm", Outcome(skipped=1, reason="needs root"), 1)
         release.make(self.root, self.output, False, ["qa rpm"])
         self.assertRegex(self.printed.getvalue(), "qa rpm: skipped: needs root\n.*qa cli: needed another try.*it hung")
+
+    def test_a_later_run_erases_no_pass_and_no_failure(self):
+        self.runs_only("qa cli", Outcome(failed=1))
+        self.runs_only("qa rpm", Outcome(failed=1))
+        self.fix_product()
+        self.runs_only("qa rpm", Outcome(passed=1, reason="late: by 6 s"))
+        self.assert_refused(r"passed for \w+:\n  qa cli: failed")
+        self.passes("core", CORE)
+        self.runs_only("qa cli", Outcome(passed=1))
+        release.make(self.root, self.output, False)
+        self.assertIn("qa rpm: late: by 6 s", self.printed.getvalue())
+
+    def test_old_copies_of_runs_are_removed(self):
+        folder = self.tested.path.parent / results.EARLIER
+        self.tested.keep_copy()
+        (old,) = folder.iterdir()
+        os.utime(old, (0, 0))
+        self.tested.keep_copy()
+        self.tested.keep_copy()
+        self.assertEqual((old.exists(), len(list(folder.iterdir()))), (False, 2))
+
+    def test_failures_that_do_not_stop_a_release_are_listed(self):
+        self.runs_only("soak suite durability", Outcome(failed=1, reason="wrong data"))
+        self.runs_only("qa rpm", Outcome(failed=1, reason="it hung"))
+        self.runs_only("qa rpm", Outcome(skipped=1))
+        release.make(self.root, self.output, False, ["qa rpm"])
+        self.assertRegex(self.printed.getvalue(), "qa rpm: failed on .*it hung\n.*soak suite durability: failed on .*wrong data")
+
+    def test_an_unknown_step_and_a_damaged_record_are_refused(self):
+        with self.assertRaisesRegex(Failure, "no step 'rpm'"):
+            release.make(self.root, self.output, False, ["rpm"])
+        self.tested.record("qa rpm", Outcome(passed="1"), 1)
+        self.assert_refused("full.json is damaged")
+
+    def test_sigterm_ends_the_build_and_leaves_no_files(self):
+        self.commit({"tools/package": SCRIPT + "echo $$ >target/pid\nsleep 0.5\nkill $PPID\nexec sleep 600"})
+        self.addCleanup(signal.signal, signal.SIGTERM, signal.getsignal(signal.SIGTERM))
+        with unittest.mock.patch.object(build, "ROOT", self.root), unittest.mock.patch("sys.argv", ["release", "--output", str(self.output)]):
+            self.assertEqual(release.main(), 130)
+        self.assertEqual(list(self.output.parent.iterdir()), [])
+        self.assertRaises(ProcessLookupError, os.kill, int((self.root / "target/pid").read_text()), 0)
 
     def test_an_existing_release_is_kept(self):
         output = self.root / "target/dist"
