@@ -3,11 +3,13 @@
 The steps of --core --ci must have passed on the commit's own source. The other steps of --full may have passed on a recent
 ancestor, unless a file that they cover has changed since. Such a late change also needs the steps outside --full that --changed selects for it."""
 
+import dataclasses
 import functools
 import pathlib
 import shlex
 import subprocess
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
+from typing import Any
 
 import changed
 import core_tier
@@ -18,7 +20,7 @@ import sources
 import tiers
 from build import ROOT
 from commands import output_of
-from steps import Step
+from steps import Outcome, Step
 from ui import Failure
 
 # Between the dates of the two commits.
@@ -55,9 +57,10 @@ def require_passed(root: pathlib.Path, allowed_skips: Collection[str]) -> list[s
     core, allowed = step_names(only_core=True), {*tiers.ALLOWED_SKIPS, *allowed_skips}
     objection_to = functools.cache(functools.partial(_objection_to_ancestor, root))
     changed_since = functools.cache(functools.partial(changed.paths_since, root))
+    depth = functools.cache(lambda commit: int(output_of("git", "-C", root, "rev-list", "--count", commit, "--")))
     problems: dict[str, str] = {}
-    # The steps that need a new pass only because they cover a late change.
-    covering: list[str] = []
+    # The steps that need --only, because --resume does not select them, or may not see the result that decides.
+    singled_out: set[str] = set()
     resting: list[str] = []
     skips: list[str] = []
     retries: list[str] = []
@@ -68,37 +71,40 @@ def require_passed(root: pathlib.Path, allowed_skips: Collection[str]) -> list[s
     if unknown := set(allowed_skips) - {step.name for step in (*required, *on_change)}:
         raise Failure(f"--allow-skip: the release test has no step '{min(unknown)}'", "give the whole name, as tools/check --full --list prints it")
     for step in (*required, *on_change):
-        name, tries = step.name, shared_results.tries_of(step, runs)
+        name, tries = step.name, _tries_of(step, runs)
         if step not in required:
             late = [path for each in tested for path in changed_since(each) if changed.names_file(name, path)]
             if not late:
                 continue
-            covering.append(name)
+            singled_out.add(name)
         judged.add(name)
         valid = [each for each in tries if not each.outdated(name, files)]
-        usable = valid if valid or name in core else [each for each in tries if not objection_to(each.commit)]
+        # The latest ancestor decides, because a pass on an older commit does not show that a failure is fixed.
+        usable = valid if valid or name in core else sorted((each for each in tries if not objection_to(each.commit)), key=lambda each: depth(each.commit))
         if not tries:
             problems[name] = "has not run on a cluster that stopped without a crash" if step.cluster else "has not run"
         elif not usable:
             problems[name] = f"{tries[-1].outdated(name, files)}, {'and it is part of the core' if name in core else objection_to(tries[-1].commit)}"
         elif (result := usable[-1]).outcome.failed:
             problems[name] = f"{_FAILED} {result.commit}"
+            singled_out.add(name)
         elif result.is_pass and not valid and (paths := [path for path in changed_since(result.commit) if changed.names_file(name, path)]):
             problems[name] = f"covers {paths[0]}, which has changed since it ran on {result.commit}"
-            covering.append(name)
+            singled_out.add(name)
         elif result.is_pass:
             if step in required and not objection_to(result.commit):
                 tested.add(result.commit)
-            retries += [f"{name}: {result.outcome.reason}"] if result.outcome.reason.startswith(tiers.LATE) else []
             resting += [] if valid else [f"{name}: rests on the ancestor {result.commit}"]
             # A later failure matters even if its commit has been rebased away.
-            later = tries[tries.index(result) :]
-            retries += [each.retry_line(name) for each in tries if each.outcome.failed and (each.product == result.product or each in later)]
+            relevant = [each for index, each in enumerate(tries) if each.product in (result.product, files.product) or index > tries.index(result)]
+            retries += [f"{name}: {each.outcome.reason}" for each in relevant if each.outcome.reason.startswith(tiers.LATE)]
+            retries += [each.retry_line(name) for each in relevant if each.outcome.failed]
         elif name in allowed:
             skips.append(f"{name}: skipped: {result.outcome.reason}")
-            skips += [_failure_line(name, each) for each in usable if each.outcome.failed]
+            skips += [_failure_line(name, each) for each in tries if each.outcome.failed and (each in usable or not objection_to(each.commit))]
         else:
             problems[name] = f"skipped: {result.outcome.reason}"
+            singled_out.add(name)
         # The absence of a step outside --full can be accepted, but not its failure.
         if step not in required and name in allowed and name in problems and not any(each.outcome.failed for each in (*usable[-1:], *tries[-1:])):
             skips.append(f"{name}: {problems.pop(name)}")
@@ -108,9 +114,21 @@ def require_passed(root: pathlib.Path, allowed_skips: Collection[str]) -> list[s
         more = [f"and {len(lines) - _LISTED_MAX} more"] if len(lines) > _LISTED_MAX else []
         raise Failure(
             "\n  ".join([f"these steps of the release test have not passed for {commit}:", *lines[:_LISTED_MAX], *more]),
-            f"run {_remedy(problems.keys(), core, covering)}; --allow-skip STEP accepts a skip",
+            f"run {_remedy(problems.keys(), core, singled_out, required)}; --allow-skip STEP accepts a skip",
         )
     return [*resting, *skips, *retries, *_other_failures(runs, judged, files.product)]
+
+
+def _tries_of(step: Step, runs: Sequence[results.Run]) -> list[results.Result]:
+    """A crash on a shared cluster is a failure of each step that has used it, because any of them may be the cause."""
+    cluster: Any = step.cluster
+    tries = shared_results.tries_of(step, runs)
+    for run in runs if cluster else ():
+        own, start = run.results.get(step.name), run.results.get(cluster.start_step)
+        if own and start and own.is_pass and own.ended >= start.ended and run.has_failed(cluster.stop_step):
+            crashed = dataclasses.replace(own, outcome=Outcome(failed=1, reason="its cluster did not stop cleanly"))
+            tries += [] if crashed in tries else [crashed]
+    return sorted(tries, key=lambda each: each.ended)
 
 
 def _failure_line(name: str, result: results.Result) -> str:
@@ -123,13 +141,14 @@ def _other_failures(runs: list[results.Run], judged: set[str], product: str) -> 
     return sorted({_failure_line(name, each) for name, each in failures if name not in judged and each.product == product})
 
 
-def _remedy(lacking: Collection[str], core: Collection[str], covering: Collection[str]) -> str:
-    if not set(lacking) <= {*core, *covering}:
-        return "tools/check --full --resume, or --only STEP for a few"
-    commands = ["tools/check --core --ci --resume"] if set(lacking) & set(core) else []
-    covering = [name for name in lacking if name in covering]
-    if covering:
-        commands.append(shlex.join(["tools/check", *(word for name in covering for word in ("--only", name))]))
+def _remedy(lacking: Collection[str], core: Collection[str], singled_out: Collection[str], steps: Sequence[Step]) -> str:
+    # --only cannot name the start or the stop of a cluster, but they run with any of its users.
+    users: list[tuple[str, Any]] = [(step.name, step.cluster) for step in steps if step.cluster]
+    user_of = {name: user for user, cluster in users for name in (cluster.start_step, cluster.stop_step)}
+    only = dict.fromkeys(user_of.get(name, name) for name in lacking if name in singled_out)
+    commands = [shlex.join(["tools/check", *(word for name in only for word in ("--only", name))])] if only else []
+    if others := set(lacking) - set(singled_out):
+        commands.append(f"tools/check {'--core --ci' if others <= set(core) else '--full'} --resume")
     return ", and then ".join(commands)
 
 

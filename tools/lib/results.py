@@ -14,8 +14,8 @@ from steps import Outcome, Step
 from ui import Failure
 
 DIRTY = "-dirty"
-# The subfolder with the copies of earlier runs, and how long they stay.
-EARLIER, EARLIER_DAYS = "earlier", 30
+# The subfolder with the copies of earlier runs.
+EARLIER = "earlier"
 
 
 @dataclasses.dataclass(frozen=True)
@@ -54,8 +54,9 @@ class Result:
 
 def _result(stored: dict[str, Any]) -> Result:
     result = Result(**stored | {"outcome": Outcome(**stored["outcome"])})
-    if not all(isinstance(number, int | float) for number in (result.outcome.passed, result.outcome.failed, result.outcome.skipped, result.ended)):
-        raise ValueError("a count or a time is not a number")
+    numbers, texts = (result.outcome.passed, result.outcome.failed, result.outcome.skipped, result.ended), (result.commit, result.outcome.reason)
+    if not (all(isinstance(each, int | float) for each in numbers) and all(isinstance(each, str) for each in texts)):
+        raise ValueError("a field of a result has the wrong type")
     return result
 
 
@@ -133,13 +134,9 @@ class Run:
 
     def keep_copy(self) -> None:
         """Copies what is stored before this invocation changes it. A release needs those passes, and must see those failures."""
-        folder = self.path.parent / EARLIER
-        folder.mkdir(parents=True, exist_ok=True)
-        for path in folder.iterdir():
-            if time.time() - path.stat().st_mtime > EARLIER_DAYS * 24 * 3600:
-                path.unlink()
         if self.path.exists():
-            copy = folder / f"{self.path.stem}-{time.time_ns()}.json"
+            copy = self.path.parent / EARLIER / f"{self.path.stem}-{time.time_ns()}.json"
+            copy.parent.mkdir(exist_ok=True)
             shutil.copy(self.path, copy.with_suffix(".partial"))
             copy.with_suffix(".partial").replace(copy)
 

@@ -221,6 +221,7 @@ class ReleaseTest(unittest.TestCase):
 
     def test_a_late_try_is_listed(self):
         self.tested.record("qa images", Outcome(passed=1, reason="late: the pause took 6 s"), 1)
+        self.runs_only("qa images", Outcome(passed=1))
         release.make(self.root, self.output, False)
         self.assertIn("qa images: late: the pause took 6 s", self.printed.getvalue())
 
@@ -286,27 +287,51 @@ class ReleaseTest(unittest.TestCase):
         release.make(self.root, self.output, False)
         self.assertIn("qa rpm: late: by 6 s", self.printed.getvalue())
 
-    def test_old_copies_of_runs_are_removed(self):
-        folder = self.tested.path.parent / results.EARLIER
-        self.tested.keep_copy()
-        (old,) = folder.iterdir()
-        os.utime(old, (0, 0))
-        self.tested.keep_copy()
-        self.tested.keep_copy()
-        self.assertEqual((old.exists(), len(list(folder.iterdir()))), (False, 2))
+    def test_a_pass_on_an_older_commit_excuses_no_failure(self):
+        self.fix_product()
+        self.runs_only("qa cli", Outcome(failed=1))
+        self.git("checkout", "HEAD~")
+        self.runs_only("qa cli", Outcome(passed=1))
+        self.git("checkout", "-")
+        self.fix_product()
+        self.passes("core", CORE)
+        self.assert_refused("qa cli: failed")
+
+    def test_the_remedy_names_the_steps_that_resume_would_not_repeat(self):
+        for name, outcome, selected in (
+            ("qa differential", Outcome(failed=1), "qa differential"),
+            ("qa differential", Outcome(skipped=1), "qa differential"),
+            ("cluster stops", Outcome(failed=1), "qa conformance"),
+        ):
+            self.runs_only(name, outcome)
+            with self.assertRaises(Failure) as refusal:
+                release.make(self.root, self.output, False)
+            self.assertEqual(refusal.exception.todo.partition(";")[0], f"run tools/check --only '{selected}'")
+            self.runs_only(name, Outcome(passed=1))
+
+    def test_a_crash_counts_against_the_users_of_its_cluster(self):
+        self.fix_product()
+        run = self.passes("only", ["release cluster starts", "qa daemon"])
+        run.record("release cluster stops", Outcome(failed=1), 1)
+        self.fix_product()
+        self.passes("core", [*CORE, "release cluster stops"])
+        self.assert_refused("qa daemon: failed")
 
     def test_failures_that_do_not_stop_a_release_are_listed(self):
-        self.runs_only("soak suite durability", Outcome(failed=1, reason="wrong data"))
         self.runs_only("qa rpm", Outcome(failed=1, reason="it hung"))
+        self.fix_product()
+        self.passes("core", CORE)
+        self.runs_only("soak suite durability", Outcome(failed=1, reason="wrong data"))
         self.runs_only("qa rpm", Outcome(skipped=1))
         release.make(self.root, self.output, False, ["qa rpm"])
-        self.assertRegex(self.printed.getvalue(), "qa rpm: failed on .*it hung\n.*soak suite durability: failed on .*wrong data")
+        self.assertRegex(self.printed.getvalue(), "(?s)qa rpm: failed on .*it hung\n.*soak suite durability: failed on .*wrong data")
 
     def test_an_unknown_step_and_a_damaged_record_are_refused(self):
         with self.assertRaisesRegex(Failure, "no step 'rpm'"):
             release.make(self.root, self.output, False, ["rpm"])
-        self.tested.record("qa rpm", Outcome(passed="1"), 1)
-        self.assert_refused("full.json is damaged")
+        for outcome in (Outcome(passed="1"), Outcome(passed=1, reason=None)):
+            self.tested.record("qa rpm", outcome, 1)
+            self.assert_refused("full.json is damaged")
 
     def test_sigterm_ends_the_build_and_leaves_no_files(self):
         self.commit({"tools/package": SCRIPT + "echo $$ >target/pid\nsleep 0.5\nkill $PPID\nexec sleep 600"})
