@@ -57,7 +57,6 @@ def require_passed(root: pathlib.Path, allowed_skips: Collection[str]) -> list[s
     core, allowed = step_names(only_core=True), {*tiers.ALLOWED_SKIPS, *allowed_skips}
     objection_to = functools.cache(functools.partial(_objection_to_ancestor, root))
     changed_since = functools.cache(functools.partial(changed.paths_since, root))
-    depth = functools.cache(lambda commit: int(output_of("git", "-C", root, "rev-list", "--count", commit, "--")))
     problems: dict[str, str] = {}
     # The steps that need --only, because --resume does not select them, or may not see the result that decides.
     singled_out: set[str] = set()
@@ -79,14 +78,13 @@ def require_passed(root: pathlib.Path, allowed_skips: Collection[str]) -> list[s
             singled_out.add(name)
         judged.add(name)
         valid = [each for each in tries if not each.outdated(name, files)]
-        # The latest ancestor decides, because a pass on an older commit does not show that a failure is fixed.
-        usable = valid if valid or name in core else sorted((each for each in tries if not objection_to(each.commit)), key=lambda each: depth(each.commit))
+        usable = valid if valid or name in core else _without_unrelated_passes(root, [each for each in tries if not objection_to(each.commit)])
         if not tries:
             problems[name] = "has not run on a cluster that stopped without a crash" if step.cluster else "has not run"
         elif not usable:
             problems[name] = f"{tries[-1].outdated(name, files)}, {'and it is part of the core' if name in core else objection_to(tries[-1].commit)}"
         elif (result := usable[-1]).outcome.failed:
-            problems[name] = f"{_FAILED} {result.commit}"
+            problems[name] = _failure_text(result)
             singled_out.add(name)
         elif result.is_pass and not valid and (paths := [path for path in changed_since(result.commit) if changed.names_file(name, path)]):
             problems[name] = f"covers {paths[0]}, which has changed since it ran on {result.commit}"
@@ -96,12 +94,13 @@ def require_passed(root: pathlib.Path, allowed_skips: Collection[str]) -> list[s
                 tested.add(result.commit)
             resting += [] if valid else [f"{name}: rests on the ancestor {result.commit}"]
             # A later failure matters even if its commit has been rebased away.
-            relevant = [each for index, each in enumerate(tries) if each.product in (result.product, files.product) or index > tries.index(result)]
+            relevant = tries[[each.product in (result.product, files.product) for each in tries].index(True) :]
             retries += [f"{name}: {each.outcome.reason}" for each in relevant if each.outcome.reason.startswith(tiers.LATE)]
-            retries += [each.retry_line(name) for each in relevant if each.outcome.failed]
+            failed = [each for each in relevant if each.outcome.failed]
+            retries += [each.retry_line(name) if each.product == result.product else f"{name}: {_failure_text(each)}" for each in failed]
         elif name in allowed:
             skips.append(f"{name}: skipped: {result.outcome.reason}")
-            skips += [_failure_line(name, each) for each in tries if each.outcome.failed and (each in usable or not objection_to(each.commit))]
+            skips += [f"{name}: {_failure_text(each)}" for each in tries if each.outcome.failed and (each in usable or not objection_to(each.commit))]
         else:
             problems[name] = f"skipped: {result.outcome.reason}"
             singled_out.add(name)
@@ -114,7 +113,7 @@ def require_passed(root: pathlib.Path, allowed_skips: Collection[str]) -> list[s
         more = [f"and {len(lines) - _LISTED_MAX} more"] if len(lines) > _LISTED_MAX else []
         raise Failure(
             "\n  ".join([f"these steps of the release test have not passed for {commit}:", *lines[:_LISTED_MAX], *more]),
-            f"run {_remedy(problems.keys(), core, singled_out, required)}; --allow-skip STEP accepts a skip",
+            f"run {_remedy(problems.keys(), core, singled_out, required, allowed_skips)}; --allow-skip STEP accepts a skip",
         )
     return [*resting, *skips, *retries, *_other_failures(runs, judged, files.product)]
 
@@ -131,22 +130,37 @@ def _tries_of(step: Step, runs: Sequence[results.Run]) -> list[results.Result]:
     return sorted(tries, key=lambda each: each.ended)
 
 
-def _failure_line(name: str, result: results.Result) -> str:
-    return f"{name}: {_FAILED} {result.commit}: {result.outcome.reason or 'a test failed'}"
+def _without_unrelated_passes(root: pathlib.Path, tries: list[results.Result]) -> list[results.Result]:
+    """Drops the passes that follow a failure, until one is on a commit that contains the failed one. An older commit or another branch shows no fix."""
+    kept: list[results.Result] = []
+    unfixed: list[results.Result] = []
+    for each in tries:
+        if each.outcome.failed:
+            unfixed.append(each)
+        elif each.is_pass:
+            unfixed = [failure for failure in unfixed if not _is_ancestor(root, failure.commit, each.commit)]
+        if not (each.is_pass and unfixed):
+            kept.append(each)
+    return kept
+
+
+def _failure_text(result: results.Result) -> str:
+    return f"{_FAILED} {result.commit}: {result.outcome.reason or 'a test failed'}"
 
 
 def _other_failures(runs: list[results.Run], judged: set[str], product: str) -> list[str]:
     """The failures on this product of steps that the release does not need, such as those of --soak. A pass with another seed excuses none."""
     failures = [(name, each) for run in runs for name, tries in run.failures.items() for each in tries]
-    return sorted({_failure_line(name, each) for name, each in failures if name not in judged and each.product == product})
+    return sorted({f"{name}: {_failure_text(each)}" for name, each in failures if name not in judged and each.product == product})
 
 
-def _remedy(lacking: Collection[str], core: Collection[str], singled_out: Collection[str], steps: Sequence[Step]) -> str:
+def _remedy(lacking: Collection[str], core: Collection[str], singled_out: Collection[str], steps: Sequence[Step], allowed_skips: Collection[str]) -> str:
     # --only cannot name the start or the stop of a cluster, but they run with any of its users.
     users: list[tuple[str, Any]] = [(step.name, step.cluster) for step in steps if step.cluster]
     user_of = {name: user for user, cluster in users for name in (cluster.start_step, cluster.stop_step)}
     only = dict.fromkeys(user_of.get(name, name) for name in lacking if name in singled_out)
-    commands = [shlex.join(["tools/check", *(word for name in only for word in ("--only", name))])] if only else []
+    options = [("--only", name) for name in only] + [("--allow-skip", name) for name in only if name in allowed_skips]
+    commands = [shlex.join(["tools/check", *(word for option in options for word in option)])] if only else []
     if others := set(lacking) - set(singled_out):
         commands.append(f"tools/check {'--core --ci' if others <= set(core) else '--full'} --resume")
     return ", and then ".join(commands)
@@ -157,11 +171,15 @@ def _work_trees(root: pathlib.Path) -> set[pathlib.Path]:
     return {root, *(pathlib.Path(field.removeprefix("worktree ")) for field in fields if field.startswith("worktree "))}
 
 
+def _is_ancestor(root: pathlib.Path, commit: str, of: str) -> bool:
+    return not subprocess.run(["git", "merge-base", "--is-ancestor", "--end-of-options", commit, of], cwd=root, capture_output=True, check=False).returncode
+
+
 def _objection_to_ancestor(root: pathlib.Path, commit: str) -> str | None:
     """Why a result of `commit` does not count for HEAD, as a relative clause. None for a recent ancestor."""
     if commit.endswith(results.DIRTY):
         return "which had uncommitted changes"
-    if subprocess.run(["git", "merge-base", "--is-ancestor", "--end-of-options", commit, "HEAD"], cwd=root, capture_output=True, check=False).returncode:
+    if not _is_ancestor(root, commit, "HEAD"):
         return "which is not an ancestor"
     then, now = (int(output_of("git", "-C", root, "log", "-1", "--no-show-signature", "--format=%ct", each, "--")) for each in (commit, "HEAD"))
     return f"which is more than {ANCESTOR_DAYS_MAX} days older" if now - then > ANCESTOR_DAYS_MAX * 24 * 3600 else None

@@ -297,6 +297,36 @@ class ReleaseTest(unittest.TestCase):
         self.passes("core", CORE)
         self.assert_refused("qa cli: failed")
 
+    def test_a_pass_on_another_branch_excuses_no_failure(self):
+        self.git("checkout", "-b", "side")
+        self.git("commit", "--allow-empty", "-m", "Break")
+        self.runs_only("qa cli", Outcome(failed=1))
+        self.git("checkout", "-")
+        self.fix_product()
+        self.fix_product()
+        self.runs_only("qa cli", Outcome(passed=1))
+        self.fix_product()
+        self.git("merge", "--no-edit", "side")
+        self.passes("core", CORE)
+        self.assert_refused("qa cli: failed")
+
+    def test_a_failure_on_an_amended_commit_is_listed(self):
+        self.fix_product()
+        self.runs_only("qa cli", Outcome(failed=1, reason="it hung"))
+        self.git("checkout", "HEAD~")
+        self.runs_only("qa cli", Outcome(passed=1))
+        self.git("checkout", "-")
+        self.fix_product("--amend")
+        self.passes("core", CORE)
+        release.make(self.root, self.output, False)
+        self.assertRegex(self.printed.getvalue(), r"qa cli: failed on \w+: it hung")
+
+    def test_the_remedy_allows_the_same_skips(self):
+        self.runs_only("qa rpm", Outcome(failed=1, reason="skipped without --allow-skip"))
+        with self.assertRaisesRegex(Failure, "skipped without") as refusal:
+            release.make(self.root, self.output, False, ["qa rpm"])
+        self.assertIn("--only 'qa rpm' --allow-skip 'qa rpm'", refusal.exception.todo)
+
     def test_the_remedy_names_the_steps_that_resume_would_not_repeat(self):
         for name, outcome, selected in (
             ("qa differential", Outcome(failed=1), "qa differential"),
