@@ -71,9 +71,11 @@ def surround_preempt(survivor: ClusterNode, node: ClusterNode) -> None:
     machine, the agent's other commands take longer than a write can wait. The node uses a temporary key, because the agent checks that its own is gone.
     /run/round gets the bytes that the node had sent before, the number of waiting writes, and the uptime before and after."""
     device, job_bytes = node.disk.replace("/dev/", "/sys/block/") + "/device", DEPTH * WRITE_BYTES
+    generic = f"/dev/$(ls {device}/scsi_generic)"
     fio = f"fio --thread --ioengine=sg --rw=write --bs={WRITE_BYTES} --iodepth={DEPTH} --numjobs={JOBS} --size={job_bytes} --offset_increment={job_bytes}"
-    fio += f" --buffer_pattern=0x4f --continue_on_error=all --name=node --filename=/dev/$(ls {device}/scsi_generic)"
-    register = f"sg_persist --no-inquiry --out --register-ignore --param-sark={TEMPORARY_KEY} {node.disk}"
+    fio += f" --buffer_pattern=0x4f --continue_on_error=all --name=node --filename={generic}"
+    # When a writer closes the block device, udev rereads the partitions. That read queues behind the writes, and the close can wait for it.
+    register = f"sg_persist --no-inquiry --out --register-ignore --param-sark={TEMPORARY_KEY} {generic}"
     script = f"""#!/bin/bash -e
 [[ " $* " = *" -A "* ]] || exec sg_persist "$@"
 sg_turs -n 3 {node.disk} >&2 || true
