@@ -63,6 +63,9 @@ def main() -> int:
     except (Failure, OSError) as error:
         ui.report(error if isinstance(error, Failure) else Failure(str(error)), PROGRAM)
         return 1
+    except KeyboardInterrupt:
+        ui.report(Failure("interrupted"), PROGRAM)
+        return 130
     return 0
 
 

@@ -32,6 +32,9 @@ def main() -> int:
     except Failure as failure:
         report(failure, parser.prog)
         return 1
+    except KeyboardInterrupt:
+        report(Failure("interrupted"), parser.prog)
+        return 130
     print(OUTPUT / "index.html")
     return 0
 
