@@ -115,7 +115,7 @@ def require_passed(root: pathlib.Path, allowed_skips: Collection[str]) -> list[s
             "\n  ".join([f"these steps of the release test have not passed for {commit}:", *lines[:_LISTED_MAX], *more]),
             f"run {_remedy(problems.keys(), core, singled_out, required, allowed_skips)}; --allow-skip STEP accepts a skip",
         )
-    return [*resting, *skips, *retries, *_other_failures(runs, judged, files.product)]
+    return list(dict.fromkeys([*resting, *skips, *retries, *_other_failures(runs, judged, files.product)]))
 
 
 def _tries_of(step: Step, runs: Sequence[results.Run]) -> list[results.Result]:
@@ -162,7 +162,8 @@ def _remedy(lacking: Collection[str], core: Collection[str], singled_out: Collec
     options = [("--only", name) for name in only] + [("--allow-skip", name) for name in only if name in allowed_skips]
     commands = [shlex.join(["tools/check", *(word for option in options for word in option)])] if only else []
     if others := set(lacking) - set(singled_out):
-        commands.append(f"tools/check {'--core --ci' if others <= set(core) else '--full'} --resume")
+        skipped = [word for name in allowed_skips if name in others for word in ("--allow-skip", name)]
+        commands.append(shlex.join(["tools/check", *(("--core", "--ci") if others <= set(core) else ("--full",)), "--resume", *skipped]))
     return ", and then ".join(commands)
 
 

@@ -326,6 +326,10 @@ class ReleaseTest(unittest.TestCase):
         with self.assertRaisesRegex(Failure, "skipped without") as refusal:
             release.make(self.root, self.output, False, ["qa rpm"])
         self.assertIn("--only 'qa rpm' --allow-skip 'qa rpm'", refusal.exception.todo)
+        self.fix_product()
+        with self.assertRaises(Failure) as refusal:
+            release.make(self.root, self.output, False, ["layout"])
+        self.assertIn("--core --ci --resume --allow-skip layout", refusal.exception.todo)
 
     def test_the_remedy_names_the_steps_that_resume_would_not_repeat(self):
         for name, outcome, selected in (
