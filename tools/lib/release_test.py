@@ -68,7 +68,7 @@ def require_passed(root: pathlib.Path, allowed_skips: Collection[str]) -> list[s
     judged: set[str] = set()
     required, on_change = _steps(), _steps_on_change()
     if unknown := set(allowed_skips) - {step.name for step in (*required, *on_change)}:
-        raise Failure(f"--allow-skip: the release test has no step '{min(unknown)}'", "give the whole name, as tools/check --full --list prints it")
+        raise Failure(f"--allow-skip: the release test has no step '{min(unknown)}'", "give the whole name of a step, such as 'qa ansible'")
     for step in (*required, *on_change):
         name, tries = step.name, _tries_of(step, runs)
         if step not in required:
