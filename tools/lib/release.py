@@ -7,6 +7,7 @@ The command lists the steps that rest on the ancestor, and prints the release's 
 It does not tag or publish; CONTRIBUTING.md has the whole procedure."""
 
 import argparse
+import contextlib
 import hashlib
 import pathlib
 import signal
@@ -14,7 +15,8 @@ import subprocess
 import sys
 import tarfile
 import tempfile
-from collections.abc import Collection, Sequence
+import time
+from collections.abc import Collection, Iterator, Sequence
 
 import build
 import cross
@@ -28,6 +30,7 @@ CHECKSUMS = "SHA256SUMS"
 CHART = "tools/helm/lus"
 # For an interrupted tool to end its programs and to remove its files.
 _GRACE_SECONDS = 10
+_POLL_SECONDS = 0.02
 
 
 def main() -> int:
@@ -126,20 +129,35 @@ def _check_changelog(changelog: str, version: str) -> None:
 
 def _run(tool: pathlib.Path, *arguments: str) -> str:
     """Returns a tool's standard output. Its progress and errors go to the terminal."""
-    with subprocess.Popen([tool, *arguments], stdout=subprocess.PIPE, text=True) as child:
-        try:
-            printed = child.communicate()[0]
-        except KeyboardInterrupt:
+    with tempfile.TemporaryFile("w+") as printed, _deferred_interrupts() as interrupts:
+        child = subprocess.Popen([tool, *arguments], stdout=printed)
+        while child.poll() is None and not interrupts:
+            time.sleep(_POLL_SECONDS)
+        if interrupts:
             child.send_signal(signal.SIGINT)
             try:
                 child.wait(_GRACE_SECONDS)
             except subprocess.TimeoutExpired:
                 child.kill()
                 child.wait()
-            raise
-    if child.returncode != 0:
-        raise Failure(f"tools/{tool.name} failed, see above")
-    return printed.strip()
+        elif child.returncode != 0:
+            raise Failure(f"tools/{tool.name} failed, see above")
+        printed.seek(0)
+        return printed.read().strip()
+
+
+@contextlib.contextmanager
+def _deferred_interrupts() -> Iterator[list[int]]:
+    """Collects SIGINT and SIGTERM, and raises KeyboardInterrupt at the end. Raised at once, it could leave a tool running that has just started."""
+    received: list[int] = []
+    handlers = {number: signal.signal(number, lambda got, _: received.append(got)) for number in (signal.SIGINT, signal.SIGTERM)}
+    try:
+        yield received
+    finally:
+        for number, handler in handlers.items():
+            signal.signal(number, handler)
+        if received:
+            raise KeyboardInterrupt
 
 
 def _archive(folder: pathlib.Path, archive: pathlib.Path, top: str) -> None:

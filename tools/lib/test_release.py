@@ -368,7 +368,7 @@ class ReleaseTest(unittest.TestCase):
             self.assert_refused("full.json is damaged")
 
     def test_sigterm_ends_the_build_and_leaves_no_files(self):
-        self.commit({"tools/package": SCRIPT + "echo $$ >target/pid\nsleep 0.5\nkill $PPID\nexec sleep 600"})
+        self.commit({"tools/package": SCRIPT + "echo $$ >target/pid\nkill $PPID\nexec sleep 600"})
         self.addCleanup(signal.signal, signal.SIGTERM, signal.getsignal(signal.SIGTERM))
         with unittest.mock.patch.object(build, "ROOT", self.root), unittest.mock.patch("sys.argv", ["release", "--output", str(self.output)]):
             self.assertEqual(release.main(), 130)
