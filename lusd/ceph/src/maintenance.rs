@@ -2,6 +2,7 @@
 //! object map. Start with `header_watch`.
 
 mod ceph;
+mod completions;
 pub(crate) mod data_objects;
 pub(crate) mod flatten;
 pub(crate) mod header_watch;

@@ -29,6 +29,8 @@ pub(crate) trait Ceph: Clone + Send + Sync + 'static {
     fn close(watch: Self::Watch);
     /// Sends an empty notification, which librbd takes for the announcement of a changed header.
     fn announce(&self) -> impl Future<Output = Result<()>> + Send;
+    /// Sends one of librbd's notifications.
+    fn notify(&self, message: Vec<u8>) -> impl Future<Output = Result<()>> + Send;
 
     fn snapshot_sequence(&self) -> impl Future<Output = Result<u64>> + Send;
     fn snapshot_ids(&self) -> impl Future<Output = Result<Vec<u64>>> + Send;

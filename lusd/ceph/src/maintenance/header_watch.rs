@@ -3,7 +3,7 @@
 //! librbd runs the maintenance that any client requests, and tells its user nothing about it. This watch gets the same
 //! notifications. It answers the [quiesce](crate::maintenance::quiesce) of a snapshot, guards the writes during a
 //! [rebuild](crate::maintenance::rebuild) of the object map, and leaves a [note](crate::OwnerNote) of each client that
-//! waits for a long operation.
+//! waits for a long operation. It also repeats the [completion](super::completions) that a requester has missed.
 //!
 //! Invariant: apart from a quiesce, an empty notification is the only one whose acknowledgement has a payload. A
 //! requester takes any payload for the response of the lock's holder, and fails if it gets two.
@@ -18,8 +18,9 @@ use tokio::runtime::Handle;
 use tracing::{debug, info, warn};
 
 use super::ceph::{Ceph, Notify, OpenImage};
+use super::completions::Completions;
 use super::librbd::Librbd;
-use super::notification::{Notification, RequestId};
+use super::notification::{self, Notification, RequestId};
 use super::quiesce::{Quiesces, Timeouts};
 use super::rebuild::Rebuilds;
 use super::write_hold::WriteHold;
@@ -46,6 +47,7 @@ pub(crate) struct HeaderWatch<C: Ceph = Librbd> {
     watch: Mutex<Option<Option<C::Watch>>>,
     /// The last unfinished request of each kind.
     requests: Mutex<HashMap<Maintenance, RequestId>>,
+    completions: Completions,
     /// Orders the changes of the notes.
     noting: tokio::sync::Mutex<()>,
 }
@@ -69,6 +71,7 @@ impl<C: Ceph> HeaderWatch<C> {
             may_have_lock: AtomicBool::new(false),
             watch: Mutex::new(Some(None)),
             requests: Mutex::default(),
+            completions: Completions::default(),
             noting: tokio::sync::Mutex::default(),
         })
     }
@@ -122,7 +125,11 @@ impl<C: Ceph> HeaderWatch<C> {
         match notification {
             Notification::Quiesce(id) => self.quiesce(id, notify),
             Notification::Unquiesce(id) => self.unquiesce(id),
-            Notification::Request(kind, id) => self.handle_request(kind, id, notify),
+            Notification::Request(kind, id) => {
+                self.clone().handle_request(kind, id, notify);
+                self.repeat_completion(id);
+            }
+            Notification::ShortRequest(id) => self.repeat_completion(id),
             Notification::Progress(id) if is_own && self.may_be_rebuild(id) => {
                 self.rebuilds.note_progress(id)
             }
@@ -130,7 +137,10 @@ impl<C: Ceph> HeaderWatch<C> {
             Notification::HeaderUpdate if is_own && self.rebuilds.may_be_running() => {
                 self.finish(notify, |watch| async move { watch.rebuilds.correct().await });
             }
-            Notification::Complete { id, is_interrupted } => {
+            Notification::Complete { id, result } => {
+                if is_own && result == 0 && self.may_have_lock.load(Ordering::Acquire) {
+                    self.completions.add(id);
+                }
                 if is_own && self.rebuilds.may_be_running() {
                     let watch = self.clone();
                     self.runtime.spawn(async move {
@@ -138,7 +148,7 @@ impl<C: Ceph> HeaderWatch<C> {
                         watch.rebuilds.end(id);
                     });
                 }
-                self.handle_completion(id, is_interrupted, notify);
+                self.handle_completion(id, result == -libc::ERESTART, notify);
             }
             Notification::Progress(_) | Notification::HeaderUpdate => {}
         }
@@ -197,6 +207,25 @@ impl<C: Ceph> HeaderWatch<C> {
             _ => return,
         };
         self.finish(notify, move |watch| async move { watch.store_note(kind, id).await });
+    }
+
+    /// Sends the completion of a request again if that has succeeded already. This watch gets the completion too, which
+    /// ends what the repeated request has begun here.
+    fn repeat_completion(&self, id: RequestId) {
+        if !self.completions.contains(id) {
+            return;
+        }
+        let ceph = self.ceph.clone();
+        self.runtime.spawn(async move {
+            // After a failure, the requester asks again in 30 s.
+            let result = ceph.notify(notification::success(id)).await;
+            debug!(
+                image = ceph.image_id(),
+                client = id.client,
+                ?result,
+                "repeated the completion of a request"
+            );
+        });
     }
 
     /// Sets or removes the note of a request, depending on whether the request is unfinished by then.

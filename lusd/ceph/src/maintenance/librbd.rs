@@ -6,7 +6,6 @@ use std::ops::Range;
 use std::sync::{Arc, Weak, mpsc};
 use std::time::Duration;
 
-use bytes::Bytes;
 use lusd_ceph_sys as sys;
 
 use super::ceph::{self, Ceph, OpenImage};
@@ -67,8 +66,12 @@ impl Ceph for Librbd {
     }
 
     async fn announce(&self) -> Result<()> {
+        self.notify(Vec::new()).await
+    }
+
+    async fn notify(&self, message: Vec<u8>) -> Result<()> {
         let header = Image::header_object_of(&self.image_id);
-        self.pool.notify(&header, Bytes::new(), Duration::ZERO).await.map(drop)
+        self.pool.notify(&header, message, Duration::ZERO).await.map(drop)
     }
 
     async fn snapshot_sequence(&self) -> Result<u64> {

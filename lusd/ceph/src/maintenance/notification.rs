@@ -2,6 +2,9 @@
 
 use crate::rbd::header::Decoder;
 
+/// librbd's `NOTIFY_OP_ASYNC_COMPLETE`.
+const COMPLETE: u32 = 5;
+
 /// A long operation that a client has asked the holder of the exclusive lock to run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Maintenance {
@@ -33,11 +36,14 @@ pub(crate) struct RequestId {
 pub(crate) enum Notification {
     HeaderUpdate,
     Request(Maintenance, RequestId),
+    /// A request for any other operation, such as a snapshot or a change of metadata.
+    ShortRequest(RequestId),
     Progress(RequestId),
-    /// The holder has ended the operation. After an interruption, the requester asks the next holder.
+    /// The holder has ended the operation. After an interruption (ERESTART), the requester asks the next holder.
     Complete {
         id: RequestId,
-        is_interrupted: bool,
+        /// Zero or a negated errno.
+        result: i32,
     },
     Quiesce(RequestId),
     Unquiesce(RequestId),
@@ -53,23 +59,48 @@ impl Notification {
         Some(match u32::from_le_bytes(body.array()?) {
             3 => Self::HeaderUpdate,
             4 => Self::Progress(id(&mut body)?),
-            5 => Self::Complete {
-                id: id(&mut body)?,
-                is_interrupted: i32::from_le_bytes(body.array()?) == -libc::ERESTART,
-            },
+            COMPLETE => Self::Complete { id: id(&mut body)?, result: i32::from_le_bytes(body.array()?) },
             6 => Self::Request(Maintenance::Flatten, id(&mut body)?),
             7 => {
                 let _size = body.u64()?;
                 Self::Request(Maintenance::Resize, id(&mut body)?)
             }
+            // These create, remove, rename, protect and unprotect a snapshot.
+            op @ (8 | 9 | 11..=13) => {
+                let _renamed_id = body.bytes(if op == 11 { 8 } else { 0 })?;
+                let (_name, _namespace) = (body.sized()?, body.versioned()?);
+                Self::ShortRequest(id(&mut body)?)
+            }
             10 => Self::Request(Maintenance::Rebuild, id(&mut body)?),
+            14 => {
+                let _image_name = body.sized()?;
+                Self::ShortRequest(id(&mut body)?)
+            }
+            15 => {
+                let (_features, [_are_enabled]) = (body.u64()?, body.array()?);
+                Self::ShortRequest(id(&mut body)?)
+            }
             16 => Self::Request(Maintenance::Migrate, id(&mut body)?),
             17 => Self::Request(Maintenance::Sparsify, id(&mut body)?),
             18 => Self::Quiesce(id(&mut body)?),
             19 => Self::Unquiesce(id(&mut body)?),
+            20 => {
+                let (_key, [has_value]) = (body.sized()?, body.array()?);
+                if has_value != 0 {
+                    body.sized()?;
+                }
+                Self::ShortRequest(id(&mut body)?)
+            }
             _ => return None,
         })
     }
+}
+
+/// Encodes the notification that the request `id` has succeeded.
+pub(crate) fn success(id: RequestId) -> Vec<u8> {
+    let id = [id.client, id.watch, id.number].map(u64::to_le_bytes).concat();
+    let body = [&COMPLETE.to_le_bytes()[..], &id, &0i32.to_le_bytes()].concat();
+    [&[7, 1][..], &(body.len() as u32).to_le_bytes(), &body].concat()
 }
 
 /// Encodes librbd's `ResponseMessage`. `result` is zero or a negated errno.
@@ -86,18 +117,28 @@ mod tests {
         let (id, raw) =
             (RequestId { client: 1, watch: 2, number: 3 }, [1, 2, 3].map(u64::to_le_bytes).concat());
         let ended = |result: i32| [&raw[..], &result.to_le_bytes()].concat();
+        let (name, namespace) = (&b"\x02\0\0\0ab"[..], &[1, 1, 4, 0, 0, 0, 0, 0, 0, 0][..]);
+        let short = Notification::ShortRequest(id);
         for (op, payload, expected) in [
             (3u32, Vec::new(), Notification::HeaderUpdate),
             (4, raw.clone(), Notification::Progress(id)),
-            (5, ended(-85), Notification::Complete { id, is_interrupted: true }),
-            (5, ended(-22), Notification::Complete { id, is_interrupted: false }),
+            (5, ended(-85), Notification::Complete { id, result: -85 }),
             (6, raw.clone(), Notification::Request(Maintenance::Flatten, id)),
             (7, [&[9; 8][..], &raw].concat(), Notification::Request(Maintenance::Resize, id)),
+            (8, [name, namespace, &raw].concat(), short),
+            (9, [name, namespace, &raw].concat(), short),
             (10, raw.clone(), Notification::Request(Maintenance::Rebuild, id)),
+            (11, [&[9; 8], name, namespace, &raw].concat(), short),
+            (12, [name, namespace, &raw].concat(), short),
+            (13, [name, namespace, &raw].concat(), short),
+            (14, [name, &raw].concat(), short),
+            (15, [&[9; 8][..], &[1], &raw].concat(), short),
             (16, raw.clone(), Notification::Request(Maintenance::Migrate, id)),
             (17, raw.clone(), Notification::Request(Maintenance::Sparsify, id)),
             (18, raw.clone(), Notification::Quiesce(id)),
             (19, raw.clone(), Notification::Unquiesce(id)),
+            (20, [name, &[0], &raw].concat(), short),
+            (20, [name, &[1], name, &raw].concat(), short),
         ] {
             let len = (4 + payload.len() as u32).to_le_bytes();
             let message = [&[7, 1][..], &len, &op.to_le_bytes(), &payload].concat();

@@ -1,5 +1,6 @@
 //! Tests of the header watch without a cluster. [`Fake`] logs the calls to Ceph and the acknowledgements, in their order.
 
+mod completions;
 mod header_watch;
 mod quiesce;
 mod rebuild;
@@ -14,6 +15,7 @@ use parking_lot::{Condvar, Mutex};
 
 use super::ceph::{Ceph, Notify, OpenImage};
 use super::header_watch::HeaderWatch;
+use super::notification::Notification;
 use super::preparations::Unsubmitted;
 use super::quiesce::Timeouts;
 use crate::{Errno, Error, Layout, OwnerNote, Result};
@@ -29,6 +31,7 @@ const PROGRESS: u32 = 4;
 const COMPLETE: u32 = 5;
 const FLATTEN: u32 = 6;
 const REBUILD: u32 = 10;
+const RENAME: u32 = 14;
 const SPARSIFY: u32 = 17;
 const QUIESCE: u32 = 18;
 const UNQUIESCE: u32 = 19;
@@ -106,7 +109,8 @@ impl Fake {
     /// Delivers a notification from `notifier` about the request of `client`. Only a completion uses `result`.
     fn send_with(&self, notifier: u64, op: u32, client: u64, result: i32) {
         let id = [client, 0, 0].map(u64::to_le_bytes).concat();
-        let body = [&op.to_le_bytes()[..], &id, &result.to_le_bytes()].concat();
+        let empty_name = if op == RENAME { &[0; 4][..] } else { &[] };
+        let body = [&op.to_le_bytes()[..], empty_name, &id, &result.to_le_bytes()].concat();
         self.deliver(notifier, [&[7, 1][..], &(body.len() as u32).to_le_bytes(), &body].concat());
     }
 
@@ -176,6 +180,15 @@ impl Ceph for Fake {
 
     async fn announce(&self) -> Result<()> {
         self.call("announce").await
+    }
+
+    async fn notify(&self, message: Vec<u8>) -> Result<()> {
+        let Some(Notification::Complete { id, result }) = Notification::decode(&message) else {
+            panic!("{message:?} is no completion");
+        };
+        self.call(format!("complete {} with {result}", id.client)).await?;
+        self.deliver(OWNER, message);
+        Ok(())
     }
 
     async fn snapshot_sequence(&self) -> Result<u64> {

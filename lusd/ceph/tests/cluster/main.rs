@@ -8,5 +8,6 @@ mod quiesce;
 mod rados;
 mod rbd;
 mod refresh;
+mod requests;
 mod rollback;
 mod support;

@@ -91,7 +91,7 @@ async fn changed_objects_are_marked_in_the_head_and_in_newer_snapshots_before_th
 
     ceph.report(COMPLETE, CLIENT);
     assert_eq!(save_map(&ceph).await, ["ack"]);
-    ceph.request(REBUILD, CLIENT);
+    ceph.request(REBUILD, OTHER_CLIENT);
     assert_eq!(save_map(&ceph).await, ["mark {} in head", "ack"], "the next rebuild starts afresh");
 }
 
