@@ -126,10 +126,13 @@ impl<C: Ceph> HeaderWatch<C> {
             Notification::Quiesce(id) => self.quiesce(id, notify),
             Notification::Unquiesce(id) => self.unquiesce(id),
             Notification::Request(kind, id) => {
-                self.clone().handle_request(kind, id, notify);
+                if !self.repeat_completion(id) {
+                    self.handle_request(kind, id, notify);
+                }
+            }
+            Notification::ShortRequest(id) => {
                 self.repeat_completion(id);
             }
-            Notification::ShortRequest(id) => self.repeat_completion(id),
             Notification::Progress(id) if is_own && self.may_be_rebuild(id) => {
                 self.rebuilds.note_progress(id)
             }
@@ -138,8 +141,8 @@ impl<C: Ceph> HeaderWatch<C> {
                 self.finish(notify, |watch| async move { watch.rebuilds.correct().await });
             }
             Notification::Complete { id, result } => {
-                if is_own && result == 0 && self.may_have_lock.load(Ordering::Acquire) {
-                    self.completions.add(id);
+                if is_own && result == 0 {
+                    self.completions.note_success(id);
                 }
                 if is_own && self.rebuilds.may_be_running() {
                     let watch = self.clone();
@@ -209,23 +212,18 @@ impl<C: Ceph> HeaderWatch<C> {
         self.finish(notify, move |watch| async move { watch.store_note(kind, id).await });
     }
 
-    /// Sends the completion of a request again if that has succeeded already. This watch gets the completion too, which
-    /// ends what the repeated request has begun here.
-    fn repeat_completion(&self, id: RequestId) {
-        if !self.completions.contains(id) {
-            return;
+    /// Sends the completion of a request again if that has succeeded already, and returns whether it has.
+    fn repeat_completion(&self, id: RequestId) -> bool {
+        let has_succeeded = self.may_have_lock.load(Ordering::Acquire) && self.completions.note_request(id);
+        if has_succeeded {
+            let ceph = self.ceph.clone();
+            self.runtime.spawn(async move {
+                // After a failure, the requester asks again in 30 s.
+                let result = ceph.notify(notification::success(id)).await;
+                debug!(image = ceph.image_id(), client = id.client, ?result, "repeated a completion");
+            });
         }
-        let ceph = self.ceph.clone();
-        self.runtime.spawn(async move {
-            // After a failure, the requester asks again in 30 s.
-            let result = ceph.notify(notification::success(id)).await;
-            debug!(
-                image = ceph.image_id(),
-                client = id.client,
-                ?result,
-                "repeated the completion of a request"
-            );
-        });
+        has_succeeded
     }
 
     /// Sets or removes the note of a request, depending on whether the request is unfinished by then.
