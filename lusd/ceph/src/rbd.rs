@@ -19,3 +19,4 @@ pub(crate) mod object_map;
 pub(crate) mod readers;
 pub(crate) mod scheduler;
 pub(crate) mod snapshot;
+mod spare_threads;

@@ -1,4 +1,4 @@
-//! The requests of other clients that the owner's librbd has recently completed.
+//! The latest requests of other clients, and which of them the owner's librbd has completed.
 //!
 //! A requester misses the completion if it is just restarting its request because a new holder has announced the lock, or
 //! if it has lost its watch. It then repeats the request. If that has the same ID, librbd answers with the stored result.
@@ -13,8 +13,8 @@ use tokio::time::Instant;
 
 use super::notification::RequestId;
 
-/// librbd remembers a request for 600 s of wall-clock time, and may then run it again. A rebuild that runs again must be
-/// guarded, so this time is well below that.
+/// librbd remembers a request for 600 s of wall-clock time after its last repetition, and may then run it again. A
+/// rebuild that runs again must be guarded, so this time is well below that.
 const RETENTION: Duration = Duration::from_secs(300);
 /// Bounds the memory of an image that gets many requests.
 pub(super) const REQUESTS_MAX: usize = 256;

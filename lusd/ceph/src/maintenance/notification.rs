@@ -22,7 +22,7 @@ pub enum Maintenance {
     Interrupted,
 }
 
-/// librbd's `AsyncRequestId`. A client keeps it when it repeats a request, unless it has lost its watch meanwhile.
+/// librbd's `AsyncRequestId`. A client keeps it when it repeats a request, but usually not after it has lost its watch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct RequestId {
     /// The requester's [global ID](crate::Cluster::instance_id).

@@ -7,7 +7,7 @@ use std::{
     path::Path,
     ptr,
     sync::{
-        Arc,
+        Arc, Once,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
     time::Duration,
@@ -67,6 +67,8 @@ pub(crate) struct Inner {
     for_images: bool,
     closed: watch::Sender<bool>,
     replies: AtomicU64,
+    /// Completed once the client has the callback threads for images with a journal.
+    pub(crate) spare_threads: Once,
 }
 
 // SAFETY: librados locks internally, so a rados_t may be used from several threads at once.
@@ -184,6 +186,7 @@ impl Cluster {
             for_images: options.for_images,
             closed: watch::Sender::new(false),
             replies: AtomicU64::new(0),
+            spare_threads: Once::new(),
         };
         std::mem::forget(handle); // `inner` shuts it down now
         Ok(Cluster { inner: Arc::new(inner) })

@@ -30,6 +30,7 @@ impl Image {
             watch.note_lock_request();
         }
         self.call("rbd_lock_acquire", |inner| {
+            inner.add_threads_for_journal();
             // SAFETY: live handle.
             let rc = unsafe { sys::rbd_lock_acquire(inner.raw(), sys::RBD_LOCK_MODE_EXCLUSIVE) };
             check("rbd_lock_acquire", inner.name(), rc).map(drop)

@@ -88,7 +88,7 @@ pub(crate) struct Inner {
     pub(crate) extent_queries: Arc<AtomicU32>,
     mode: OpenMode,
     /// The image's pool. `None` only in unit tests.
-    pool: Option<Pool>,
+    pub(super) pool: Option<Pool>,
     closed: watch::Sender<Option<c_int>>,
 }
 
@@ -236,7 +236,8 @@ impl Inner {
             self.size.store(size, Ordering::Relaxed);
         }
         self.updates.send_replace(self.size());
-        result.map(drop)
+        // Journaling can be enabled between the open and the acquisition of the lock.
+        result.map(|_| self.add_threads_for_journal())
     }
 
     fn new(raw: sys::rbd_image_t, name: String, id: String, mode: OpenMode, pool: Option<Pool>) -> Inner {
