@@ -7,13 +7,14 @@ use std::{
     path::Path,
     ptr,
     sync::{
-        Arc, Once,
+        Arc,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
     time::Duration,
 };
 
 use lusd_ceph_sys as sys;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::{
@@ -29,6 +30,7 @@ use crate::{
 
 /// Maximum length of an option value read from librados.
 const CONF_VALUE_MAX_BYTES: usize = 1 << 20;
+const CALLBACK_THREADS: &str = "librados_thread_count";
 /// Buffer size for an fsid: 36 characters and a NUL.
 const FSID_BYTES: usize = 37;
 
@@ -67,8 +69,8 @@ pub(crate) struct Inner {
     for_images: bool,
     closed: watch::Sender<bool>,
     replies: AtomicU64,
-    /// Completed once the client has the callback threads for images with a journal.
-    pub(crate) spare_threads: Once,
+    /// Held while librados replaces its callback threads.
+    replacing_threads: Mutex<()>,
 }
 
 // SAFETY: librados locks internally, so a rados_t may be used from several threads at once.
@@ -186,7 +188,7 @@ impl Cluster {
             for_images: options.for_images,
             closed: watch::Sender::new(false),
             replies: AtomicU64::new(0),
-            spare_threads: Once::new(),
+            replacing_threads: Mutex::default(),
         };
         std::mem::forget(handle); // `inner` shuts it down now
         Ok(Cluster { inner: Arc::new(inner) })
@@ -243,6 +245,20 @@ impl Cluster {
     /// [`Errno::ENOENT`] for an option that Ceph does not know, which includes the `lus_*` options.
     pub fn conf_get(&self, option: &str) -> Result<String> {
         conf_get(self.inner.handle, option)
+    }
+
+    /// Gives the client at least `count` callback threads, and returns whether it had fewer. Blocks until the old threads
+    /// have ended, so none of them may be waiting for another.
+    pub(crate) fn raise_callback_threads(&self, count: u32) -> Result<bool> {
+        let _replacing = self.inner.replacing_threads.lock();
+        if self.conf_get(CALLBACK_THREADS)?.parse().is_ok_and(|current: u32| current >= count) {
+            return Ok(false);
+        }
+        let name = name_cstring("option name", CALLBACK_THREADS)?;
+        let value = cstring("option value", &count.to_string())?;
+        // SAFETY: the handle is live and the strings are NUL-terminated.
+        let rc = unsafe { sys::rados_conf_set(self.inner.handle, name.as_ptr(), value.as_ptr()) };
+        check("rados_conf_set", CALLBACK_THREADS, rc).map(|_| true)
     }
 
     /// Fails if one of this client's options makes image I/O unsafe.

@@ -1,19 +1,19 @@
-//! Gives a RADOS client more callback threads before it owns an image with a journal.
+//! Gives a RADOS client spare callback threads before it owns an image with a journal.
 //!
 //! Only with a journal does the holder of the lock run another client's `snap unprotect`, or replay it. That operation
-//! blocks a callback thread until a reply of the monitors has been handled, which takes another callback thread
-//! (`SnapshotUnprotectRequest::send_scan_pool_children`). Without a free one, the whole client hangs forever. Other clients
-//! keep their few threads, which cost less CPU time.
+//! blocks a callback thread until another one has handled a reply of the monitors
+//! (`SnapshotUnprotectRequest::send_scan_pool_children`), so a client with one thread would hang forever. The client's other
+//! completions wait meanwhile, which also means that only one such operation blocks at a time. Other clients keep their
+//! few threads, which cost less CPU time.
 
 use lusd_ceph_sys as sys;
 use tracing::{info, warn};
 
 use super::image::Inner;
 use crate::Features;
-use crate::error::check;
 
-/// Each image can block one thread. This is also the highest value of `lus_data_client_threads`.
-const THREADS: &std::ffi::CStr = c"16";
+/// One thread waits, one handles the reply, and the others can wait for a lock that the first one holds.
+const THREADS: u32 = 4;
 
 impl Inner {
     /// Adds the threads if this is an owner's handle of an image with a journal. May block on the cluster.
@@ -25,19 +25,10 @@ impl Inner {
         if rc < 0 || !Features(bits).contains(Features::JOURNALING) {
             return;
         }
-        // librados ends all its callback threads before it starts the new ones, so none may be blocked yet.
-        let client = &pool.cluster().inner;
-        client.spare_threads.call_once(|| {
-            // SAFETY: the handle is live and the strings are NUL-terminated.
-            let rc = unsafe {
-                sys::rados_conf_set(client.raw(), c"librados_thread_count".as_ptr(), THREADS.as_ptr())
-            };
-            match check("rados_conf_set", "librados_thread_count", rc) {
-                Ok(_) => {
-                    info!(image = self.name(), "added callback threads to the RADOS client for a journal")
-                }
-                Err(error) => warn!(%error, image = self.name(), "cannot add callback threads for a journal"),
-            }
-        });
+        match pool.cluster().raise_callback_threads(THREADS) {
+            Ok(false) => {}
+            Ok(true) => info!(image = self.name(), "added callback threads for a journal"),
+            Err(error) => warn!(%error, image = self.name(), "cannot add callback threads for a journal"),
+        }
     }
 }
