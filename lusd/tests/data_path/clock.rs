@@ -6,9 +6,9 @@
 //! An initiator that polls in a loop never lets all threads block. Its requests therefore cost a little time: see [`count_request`].
 //! Any other loop that never blocks must call [`pass`] or [`tick`] to let timers expire.
 
+mod thread_state;
+
 use std::cell::{Cell, OnceCell};
-use std::fs::File;
-use std::os::unix::fs::FileExt;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize};
 use std::sync::{Arc, Condvar, Mutex};
@@ -17,6 +17,8 @@ use std::time::{Duration, Instant};
 
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
+
+use self::thread_state::ThreadState;
 
 /// The resolution of the clock.
 pub(crate) const STEP: Duration = Duration::from_millis(10);
@@ -47,8 +49,7 @@ struct Clock {
     /// The virtual wake-up times of the threads that are sleeping in [`pass`].
     sleepers: Mutex<Vec<Instant>>,
     deadline_reached: Condvar,
-    /// `/proc/thread-self/status` of each thread.
-    threads: Mutex<Vec<File>>,
+    threads: Mutex<Vec<ThreadState>>,
     /// The number of live [`Handoff`]s: one for each new thread that has yet to join this clock, and one for each
     /// [`pause`] in effect. While this is nonzero, only an explicit [`tick`] advances the clock.
     starting: AtomicUsize,
@@ -69,25 +70,18 @@ impl Clock {
     }
 
     /// The sum of the threads' voluntary context switches, or `None` if a thread is not asleep or the clock is paused.
-    fn switches_if_blocked(&self) -> Option<u64> {
-        let (mut buffer, mut switches) = ([0; 8192], 0);
-        for status in self.threads.lock().unwrap().iter() {
-            // Reading fails once the thread has exited.
-            let Ok(len) = status.read_at(&mut buffer, 0) else { continue };
-            let text = std::str::from_utf8(&buffer[..len]).expect("the status of a thread is text");
-            if !text.lines().any(|line| line.starts_with("State:\tS")) {
-                return None;
-            }
-            let count = text.lines().rev().find_map(|line| line.strip_prefix("voluntary_ctxt_switches:\t"));
-            switches += count.expect("a count of context switches").parse::<u64>().unwrap();
-        }
-        (self.starting.load(SeqCst) == 0).then_some(switches)
+    fn switches_if_asleep(&self) -> Option<u64> {
+        let switches = self.threads.lock().unwrap().iter().map(ThreadState::switches_if_asleep).sum();
+        if self.starting.load(SeqCst) == 0 { switches } else { None }
     }
 
     /// Returns true if all threads are blocked. Scans them twice, because during a single scan a thread could wake an
     /// already scanned thread and then block.
     fn is_idle(&self) -> bool {
-        self.switches_if_blocked().is_some_and(|first| self.switches_if_blocked() == Some(first))
+        self.switches_if_asleep().is_some_and(|first| {
+            let is_delayed = self.threads.lock().unwrap().iter().any(ThreadState::is_delayed_by_load);
+            !is_delayed && self.switches_if_asleep() == Some(first)
+        })
     }
 
     #[expect(clippy::disallowed_methods, reason = "blocks the clock's own thread, not a shard")]
@@ -126,7 +120,7 @@ fn set_timer_slack(slack: Duration) {
 }
 
 fn register(clock: Arc<Clock>, is_creator: bool) -> Current {
-    clock.threads.lock().unwrap().push(File::open("/proc/thread-self/status").expect("procfs"));
+    clock.threads.lock().unwrap().push(ThreadState::of_caller());
     let injected = clock.clone();
     lusd_common::clock::inject(move || injected.now());
     Current { clock, is_creator }
@@ -287,6 +281,32 @@ fn clock_does_not_advance_while_a_thread_is_busy() {
     assert!(since(begun) >= Duration::from_secs(1));
     // Allow two clock steps, because both threads may block for a moment while the busy thread starts.
     assert!(busy.join().unwrap() <= 2 * STEP);
+}
+
+/// Safe code cannot hold the lock of a malloc arena, so this test makes the system call with which glibc waits for one.
+#[test]
+#[expect(clippy::disallowed_methods, reason = "blocks the test's own threads, not a shard")]
+fn clock_does_not_advance_while_a_thread_waits_for_a_lock_of_malloc() {
+    use rustix::thread::futex::{self, Flags};
+    const CONTENDED: u32 = 2;
+
+    let lock = AtomicU32::new(CONTENDED);
+    let waited = thread::scope(|scope| {
+        // The holder is not on this clock, like a thread of another test.
+        scope.spawn(|| {
+            thread::sleep(100 * REAL_STEP);
+            lock.store(0, SeqCst);
+            futex::wake(&lock, Flags::PRIVATE, 1).unwrap();
+        });
+        let begun = now();
+        while lock.load(SeqCst) == CONTENDED {
+            let _ = futex::wait(&lock, Flags::PRIVATE, CONTENDED, None);
+        }
+        since(begun)
+    });
+    assert_eq!(waited, Duration::ZERO);
+    // The clock runs again once the wait is over.
+    pass(STEP);
 }
 
 #[test]
