@@ -5,6 +5,9 @@
 //!
 //! An initiator that polls in a loop never lets all threads block. Its requests therefore cost a little time: see [`count_request`].
 //! Any other loop that never blocks must call [`pass`] or [`tick`] to let timers expire.
+//!
+//! A wait for a `Mutex` or a `LazyLock` that another test holds counts as blocked. Before a test measures a duration, it should
+//! therefore have initialized slow statics, such as the TLS context.
 
 mod thread_state;
 
@@ -15,10 +18,11 @@ use std::sync::{Arc, Condvar, Mutex};
 use std::thread::{self, JoinHandle, Scope, ScopedJoinHandle};
 use std::time::{Duration, Instant};
 
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
 
-use self::thread_state::ThreadState;
+use self::thread_state::{State, ThreadState};
 
 /// The resolution of the clock.
 pub(crate) const STEP: Duration = Duration::from_millis(10);
@@ -71,12 +75,19 @@ impl Clock {
 
     /// The sum of the threads' voluntary context switches, or `None` if a thread is not asleep or the clock is paused.
     fn switches_if_asleep(&self) -> Option<u64> {
-        let switches = self.threads.lock().unwrap().iter().map(ThreadState::switches_if_asleep).sum();
-        if self.starting.load(SeqCst) == 0 { switches } else { None }
+        let (mut threads, mut at, mut sum) = (self.threads.lock().unwrap(), 0, 0);
+        while let Some(thread) = threads.get(at) {
+            match thread.state() {
+                State::Awake => return None,
+                State::Asleep { switches } => (at, sum) = (at + 1, sum + switches),
+                State::Exited => drop(threads.swap_remove(at)),
+            }
+        }
+        (self.starting.load(SeqCst) == 0).then_some(sum)
     }
 
-    /// Returns true if all threads are blocked. Scans them twice, because during a single scan a thread could wake an
-    /// already scanned thread and then block.
+    /// Returns true if all threads are asleep, and none only because of the machine's load. Scans them twice, because
+    /// during a single scan a thread could wake an already scanned thread and then block.
     fn is_idle(&self) -> bool {
         self.switches_if_asleep().is_some_and(|first| {
             let is_delayed = self.threads.lock().unwrap().iter().any(ThreadState::is_delayed_by_load);
@@ -129,6 +140,10 @@ fn register(clock: Arc<Clock>, is_creator: bool) -> Current {
 /// The clock of the calling thread. The first call on a test's thread creates it.
 fn current() -> Arc<Clock> {
     let create = || {
+        // The clock keeps two files open for each thread, and some tests have thousands of sockets.
+        let hard = getrlimit(Resource::Nofile).maximum;
+        setrlimit(Resource::Nofile, Rlimit { current: hard, maximum: hard })
+            .expect("the hard limit is allowed");
         let clock = Arc::new(Clock {
             start: Instant::now() + AHEAD,
             steps: AtomicU32::new(0),
@@ -236,11 +251,17 @@ pub(crate) fn since(earlier: Instant) -> Duration {
 
 /// Blocks until `time` has passed on the virtual clock.
 pub(crate) fn pass(time: Duration) {
+    pass_with_timeout(time, Duration::MAX);
+}
+
+/// Like [`pass`], but returns after `timeout` of real time at the latest.
+pub(crate) fn pass_with_timeout(time: Duration, timeout: Duration) {
     let clock = current();
     let deadline = clock.now() + time;
     let mut sleepers = clock.sleepers.lock().unwrap();
     sleepers.push(deadline);
-    let mut sleepers = clock.deadline_reached.wait_while(sleepers, |_| clock.now() < deadline).unwrap();
+    let (mut sleepers, _) =
+        clock.deadline_reached.wait_timeout_while(sleepers, timeout, |_| clock.now() < deadline).unwrap();
     let own = sleepers.iter().position(|other| *other == deadline).expect("pushed above");
     sleepers.swap_remove(own);
 }
@@ -290,15 +311,19 @@ fn clock_does_not_advance_while_a_thread_waits_for_a_lock_of_malloc() {
     use rustix::thread::futex::{self, Flags};
     const CONTENDED: u32 = 2;
 
-    let lock = AtomicU32::new(CONTENDED);
+    let (lock, is_waiting) = (AtomicU32::new(CONTENDED), AtomicBool::new(false));
     let waited = thread::scope(|scope| {
         // The holder is not on this clock, like a thread of another test.
         scope.spawn(|| {
+            while !is_waiting.load(SeqCst) {
+                thread::sleep(REAL_STEP);
+            }
             thread::sleep(100 * REAL_STEP);
             lock.store(0, SeqCst);
             futex::wake(&lock, Flags::PRIVATE, 1).unwrap();
         });
         let begun = now();
+        is_waiting.store(true, SeqCst);
         while lock.load(SeqCst) == CONTENDED {
             let _ = futex::wait(&lock, Flags::PRIVATE, CONTENDED, None);
         }
@@ -307,6 +332,12 @@ fn clock_does_not_advance_while_a_thread_waits_for_a_lock_of_malloc() {
     assert_eq!(waited, Duration::ZERO);
     // The clock runs again once the wait is over.
     pass(STEP);
+}
+
+#[test]
+fn clock_forgets_threads_that_have_exited() {
+    (0..10).for_each(|_| spawn(|| ()).join().unwrap());
+    crate::gateway::until("only this thread is left", || current().threads.lock().unwrap().len() == 1);
 }
 
 #[test]

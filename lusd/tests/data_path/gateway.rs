@@ -21,7 +21,7 @@ use lusd_tcp::listener::Bound;
 use tokio::runtime::Handle;
 use tokio::sync::{oneshot, watch};
 
-use crate::clock::Handoff;
+use crate::clock::{self, Handoff};
 use crate::initiator::{Command, Initiator, pattern};
 
 pub(crate) const TARGET: &str = "iqn.2026-11.io.lus:disk";
@@ -31,14 +31,19 @@ pub(crate) const OTHER_HOST: &str = "iqn.2026-11.io.lus:other";
 /// A limit in real time that only guards against a hang.
 pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Polls `condition` until it is true. Panics after `TEST_TIMEOUT` of real time, with `what` in the message.
-#[expect(clippy::disallowed_methods, reason = "blocks a test's own thread, not a shard")]
+/// The longest real time between two polls of [`until`].
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(50);
+
+/// Polls `condition` until it is true, at least after each advance of the virtual clock. Panics after `TEST_TIMEOUT` of real
+/// time, with `what` in the message.
 #[track_caller]
 pub(crate) fn until(what: &str, condition: impl Fn() -> bool) {
-    let start = Instant::now();
+    let (start, mut interval) = (Instant::now(), Duration::from_millis(1));
     while !condition() {
         assert!(start.elapsed() < TEST_TIMEOUT, "timed out waiting until {what}");
-        std::thread::sleep(Duration::from_millis(1));
+        // The virtual clock advances only if this thread sleeps through a whole scan of the test's threads.
+        clock::pass_with_timeout(clock::STEP, interval);
+        interval = POLL_INTERVAL_MAX.min(2 * interval);
     }
 }
 

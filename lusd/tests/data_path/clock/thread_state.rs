@@ -3,9 +3,18 @@
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 
-/// The second and third argument of the system call with which glibc waits for one of its locks: `FUTEX_WAIT_PRIVATE`,
-/// and the value of a contended lock. The condition variables and parked threads of Rust's libraries use other values.
+/// The second and third arguments of the system call with which glibc waits for one of its locks: `FUTEX_WAIT_PRIVATE`,
+/// and the value of a contended lock. Rust's std uses `FUTEX_WAIT_BITSET`, and parking_lot waits on the value 1.
 const GLIBC_LOCK_WAIT: [&str; 2] = ["0x80", "0x2"];
+
+pub(super) enum State {
+    Awake,
+    /// `switches` counts the thread's voluntary context switches.
+    Asleep {
+        switches: u64,
+    },
+    Exited,
+}
 
 /// One thread's files in procfs.
 pub(super) struct ThreadState {
@@ -19,27 +28,28 @@ impl ThreadState {
         Self { status: open("/proc/thread-self/status"), syscall: open("/proc/thread-self/syscall") }
     }
 
-    /// The thread's voluntary context switches, or `None` if it is not asleep. A thread that has exited counts as asleep.
-    pub(super) fn switches_if_asleep(&self) -> Option<u64> {
+    pub(super) fn state(&self) -> State {
         let mut buffer = [0; 8192];
-        let Some(text) = read(&self.status, &mut buffer) else { return Some(0) };
-        text.lines().find(|line| line.starts_with("State:\tS"))?;
+        let Some(text) = read(&self.status, &mut buffer) else { return State::Exited };
+        if !text.lines().any(|line| line.starts_with("State:\tS")) {
+            return State::Awake;
+        }
         let count = text.lines().rev().find_map(|line| line.strip_prefix("voluntary_ctxt_switches:\t"));
-        Some(count.expect("a count of context switches").parse().unwrap())
+        State::Asleep { switches: count.expect("a count of context switches").parse().unwrap() }
     }
 
-    /// Returns true if a thread that seems asleep only waits for a CPU, or for a lock of glibc. All tests share the arenas
+    /// Returns true if a thread that seems asleep is in fact runnable, or waits for a glibc lock. All tests share the arenas
     /// of malloc, so the holder of such a lock can be a preempted thread of another test, which this clock does not see.
     pub(super) fn is_delayed_by_load(&self) -> bool {
         let mut buffer = [0; 256];
-        // The file has "running", or the number of the system call and its arguments.
+        // The file contains "running", or the number of the system call and its arguments.
         read(&self.syscall, &mut buffer).is_some_and(|text| {
             text.starts_with("running") || text.split(' ').skip(2).take(2).eq(GLIBC_LOCK_WAIT)
         })
     }
 }
 
-/// Returns `None` once the thread has exited.
+/// Returns `None` if the read fails, as it does once the thread has exited.
 fn read<'a>(file: &File, buffer: &'a mut [u8]) -> Option<&'a str> {
     let len = file.read_at(buffer, 0).ok()?;
     Some(std::str::from_utf8(&buffer[..len]).expect("procfs has text"))

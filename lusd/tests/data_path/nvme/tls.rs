@@ -182,6 +182,11 @@ fn handshakes_are_limited_in_number_size_time_and_failures() {
         let _ = socket.write_all(bytes);
         socket
     };
+    {
+        // Another test may be initializing the process's TLS context, which must not cost virtual time.
+        let _paused = clock::pause();
+        assert!(fabric.accepts(&psk(1)));
+    }
     let begun = clock::now();
     read_until_closed(&begin(&[&[0x16, 3, 1, 0x40, 0, 1, 1, 0, 0][..], &[0; 16380]].concat()));
     assert!(clock::since(begun) < Duration::from_secs(1));
