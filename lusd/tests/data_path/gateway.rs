@@ -34,8 +34,8 @@ pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(120);
 /// The longest real time between two polls of [`until`].
 const POLL_INTERVAL_MAX: Duration = Duration::from_millis(50);
 
-/// Polls `condition` until it is true, at least after each advance of the virtual clock. Panics after `TEST_TIMEOUT` of real
-/// time, with `what` in the message.
+/// Polls `condition` until it is true, at least after each advance of the virtual clock. The condition must stay true once
+/// it holds. Panics after `TEST_TIMEOUT` of real time, with `what` in the message.
 #[track_caller]
 pub(crate) fn until(what: &str, condition: impl Fn() -> bool) {
     let (start, mut interval) = (Instant::now(), Duration::from_millis(1));

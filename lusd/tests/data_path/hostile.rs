@@ -4,7 +4,7 @@ use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
 use crate::clock;
-use crate::gateway::{Gateway, HOST, OTHER_HOST, TARGET, limits, limits_with, until};
+use crate::gateway::{Gateway, HOST, OTHER_HOST, TARGET, TEST_TIMEOUT, limits, limits_with, until};
 use crate::initiator::{Command, Disconnect, Initiator, Pdu, pattern};
 
 /// Connects from the source address `peer`.
@@ -226,8 +226,14 @@ fn connection_flooding_nop_outs_blocks_neither_other_connections_nor_its_data_ou
         host.run(&Command::read(0, 8)).good();
     }
     assert!(!sender.is_finished(), "the reads were served only after the flood");
-    until("the flooding connection is closed for its missing data", || {
+    // The flood never lets all threads block, so this loop advances the clock.
+    let begun = std::time::Instant::now();
+    while !sender.is_finished() {
+        assert!(
+            begun.elapsed() < TEST_TIMEOUT,
+            "the flooding connection was not closed for its missing data"
+        );
         clock::tick();
-        sender.is_finished()
-    });
+        clock::pass_with_timeout(clock::STEP, Duration::from_millis(1));
+    }
 }
