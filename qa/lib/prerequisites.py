@@ -76,6 +76,7 @@ EXTRA: dict[str, tuple[Group, ...]] = {
     "second-copies": (packages.MIRROR,),
     "site": (packages.MIRROR,),
     "site-loss": (packages.MIRROR,),
+    "site-oracle": (packages.MIRROR,),
     "stretch": ({"nftables": "nft"},),
     "two-daemons": (packages.BUILD,),
     "upgrade": (packages.BUILD,),

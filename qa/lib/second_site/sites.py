@@ -168,10 +168,10 @@ def connect(a: Site, b: Site) -> None:
 
 
 @contextlib.contextmanager
-def two_clusters(name: str, lusds: int) -> Iterator[list[clusters.Cluster]]:
+def two_clusters(name: str, lusds: int, options: tuple[str, ...] = ()) -> Iterator[list[clusters.Cluster]]:
     """Starts the clusters of the sites a and b at the same time."""
     qa.run(["rbd-mirror", "--version"])
     with contextlib.ExitStack() as stack:
         with concurrent.futures.ThreadPoolExecutor() as pool:
-            made = [pool.submit(stack.enter_context, clusters.Cluster.private(f"{name}-{site}", lusds=lusds, options=OPTIONS)) for site in "ab"]
+            made = [pool.submit(stack.enter_context, clusters.Cluster.private(f"{name}-{site}", lusds=lusds, options=OPTIONS + options)) for site in "ab"]
         yield [cluster.result() for cluster in made]
