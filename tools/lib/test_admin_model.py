@@ -17,6 +17,7 @@ EXEMPT = {
     **dict.fromkeys(("lus orch apply", "lus orch rm"), "needs cephadm, and changes no disk; qa/checks/cephadm runs it"),
     "lus lu resume": "needs daemons that crash, and changes no image; qa/checks/crashing-disk runs it",
     "lus map promote": "needs a second cluster; qa/checks/site-loss runs it",
+    "lus lu resync": "needs a second cluster; qa/checks/second-copies runs it",
     "lus restriction ack": "only ends a health warning; qa/checks/renames runs it",
     "lus report": "only reads",
     "lus version": "only reads",

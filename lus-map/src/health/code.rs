@@ -223,16 +223,16 @@ codes! {
          their next move or failover; or a journal's settings let a failover tear a sector, and the disk stays served", "remove the override: rbd config pool remove POOL OPTION, or rbd config image remove POOL/IMAGE OPTION. For a journal, \
          run the command that lus health detail names between lus lu release and lus lu reacquire";
     MirrorClone "LUS_MIRROR_CLONE" Warn, "1 mirrored disk is a clone", "{} mirrored disks are clones",
-        "a cloned image is mirrored, and its copy at the other site may lack data from the parent image", "disable mirroring of the clone, \
-         flatten it, wait until the OSDs have trimmed its removed snapshots, and enable mirroring again. That deletes the other site's \
-         image, so save it first if the disk was promoted here; see doc/site.md";
+        "a cloned image is mirrored, and its copy at the other site may lack data from the parent image", "run lus lu flatten \
+         LU --yes-i-really-mean-it, which replaces the copy. That deletes the other site's image, so save it first if the disk was \
+         promoted here";
     MirrorResync "LUS_MIRROR_RESYNC" Warn, "1 mirrored disk needs a resync", "{} mirrored disks need a resync",
-        "a mirrored disk was rolled back, shrunk or flattened, or lost a snapshot that rbd-mirror needed, so its copy may have \
-         wrong data", "follow the section 'Resync a copy' in doc/site.md, whose last step clears this warning. If the \
-         copy has been promoted since, first save the other site's image, which the resync erases";
+        "the copy may have wrong data, as after a rollback, a shrink or a flatten by release 1.0.0-rc.1 or earlier", "at the primary \
+         site, run lus lu resync LU --yes-i-really-mean-it. If the copy has been promoted since, first save the other site's image, \
+         which the resync erases";
     MirrorNoCopy "LUS_MIRROR_NO_COPY" Warn, "1 mirrored disk has no safe copy", "{} mirrored disks have no safe copy",
         "the disk might not survive the loss of this site, because the other site has not finished its first copy or a resync, or \
-         one more transfer after that", "let rbd-mirror finish, and take a mirror snapshot; after a forced promotion, first save \
+         one more transfer after that", "let rbd-mirror finish, and take a mirror snapshot; after an interrupted command, run lus lu resync LU; after a forced promotion, first save \
          and resync the other site's image as in doc/site.md";
     MirrorBehind "LUS_MIRROR_BEHIND" Warn, "1 disk's copy has stopped advancing", "{} disks' copies have stopped advancing",
         "the other site's copy is older than 26 hours, a mirror snapshot has waited an hour for its transfer, or no site replays the \

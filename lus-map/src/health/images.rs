@@ -93,13 +93,10 @@ pub(super) fn primary_twice(map: &LusMap, lus: &[LuId]) -> Option<HealthCheck> {
 
 pub(super) fn mirrored_clones(map: &LusMap, lus: &[LuId]) -> Option<HealthCheck> {
     sorted(Code::MirrorClone, map, lus, |name| {
-        let remedy = command!("rbd mirror image disable {} && lus lu flatten {}", name, name);
-        let enable = command!("rbd mirror image enable {} snapshot", name);
+        let remedy = command!("lus lu flatten {} --yes-i-really-mean-it", name);
         format!(
             "{name} is a clone, so its copy at the other site may be incomplete; if the disk was promoted here, the other \
-             site has the only good image, so save that first, because the next command deletes it; to send a full copy: {remedy}; \
-             if it has snapshots, wait until ceph osd pool ls detail shows no removed_snaps_queue for its data pool; \
-             then run: {enable}"
+             site has the only good image, so save that first, because the next command deletes it; to send a full copy: {remedy}"
         )
     })
 }
@@ -107,23 +104,29 @@ pub(super) fn mirrored_clones(map: &LusMap, lus: &[LuId]) -> Option<HealthCheck>
 pub(super) fn resyncs(map: &LusMap, resyncs: &[Resync]) -> Option<HealthCheck> {
     let mut detail = Vec::from_iter(resyncs.iter().filter_map(|resync| {
         let (name, cause) = (map.lu(&resync.lu)?.name(), printable(&resync.cause));
-        let problem = match (resync.is_copy, resync.is_primary) {
+        let replace = command!("lus lu resync {} --yes-i-really-mean-it", name);
+        let clear = command!("rbd image-meta remove {} lus_resync", name);
+        let text = match (resync.is_copy, resync.is_primary) {
+            (false, true) if resync.has_journal => format!(
+                "its copy at the other site may have wrong data after {cause}; resync it there with rbd, and only then run: {clear}"
+            ),
             (false, true) => format!(
                 "its copy at the other site may have wrong data after {cause}; a resync erases that copy, so save it first \
-                 if this disk was promoted as mixed; resync it"
+                 if this disk was promoted as mixed; to replace it: {replace}"
             ),
-            (true, false) => format!("it may have wrong data, because it was copied after {cause} at the other site; resync it"),
+            (true, false) => format!(
+                "it may have wrong data, because it was copied after {cause} at the other site; follow lus health detail there"
+            ),
             (true, true) => format!(
                 "it may have wrong data, because it was copied after {cause} at the other site; a resync erases the only good \
-                 image, which is there, so first save that with rbd export; check or restore this disk"
+                 image, which is there, so first save that with rbd export; check or restore this disk, and only then run: {clear}"
             ),
             (false, false) => format!(
                 "the other site's image may have wrong data after {cause}; a resync erases the only good image, which is \
-                 here, so first save that with rbd export; check or restore the other site's disk"
+                 here, so first save that with rbd export; then follow lus health detail there"
             ),
         };
-        let clear = command!("rbd image-meta remove {} lus_resync", name);
-        Some(Detail::new(Subject::Lu(resync.lu), format!("{name}: {problem} by doc/site.md, and only then run: {clear}")))
+        Some(Detail::new(Subject::Lu(resync.lu), format!("{name}: {text}")))
     }));
     detail.sort_unstable_by(|one, other| one.text.cmp(&other.text));
     HealthCheck::from_details(Code::MirrorResync, detail)
@@ -134,6 +137,11 @@ pub(super) fn unprotected(map: &LusMap, lus: &[(LuId, MissingCopy)]) -> Option<H
         let name = map.lu(id)?.name();
         let (status, snapshot) = (command!("rbd mirror image status {}", name), command!("rbd mirror image snapshot {}", name));
         let text = match why {
+            MissingCopy::Dropped => format!(
+                "a command has not started its new copy; to give that up: {}; if no command is running: {}",
+                command!("rbd image-meta remove {} lus_new_copy", name),
+                command!("lus lu resync {}", name)
+            ),
             MissingCopy::NoPeer => format!("no other site copies it; add a peer by doc/site.md, and then run: {snapshot}"),
             MissingCopy::NoReport => format!("no other site reports a copy; start its rbd-mirror, and then see: {status}"),
             MissingCopy::FullCopy => format!(

@@ -57,6 +57,8 @@ pub struct Resync {
     pub is_copy: bool,
     /// True if the image here is the primary.
     pub is_primary: bool,
+    /// True for journal-based mirroring.
+    pub has_journal: bool,
 }
 
 /// Why the copy of a mirrored image has stopped advancing.
@@ -73,6 +75,8 @@ pub enum CopyLag {
 /// Why a mirrored image has no copy that would survive the loss of its site.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MissingCopy {
+    /// A command has dropped the copy, and has not started the new one.
+    Dropped,
     /// No other site is set up to copy the image.
     NoPeer,
     /// No other site has reported on the image.

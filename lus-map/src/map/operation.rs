@@ -48,6 +48,7 @@ operations! {
     Flatten "flatten";
     Grow "resize (grow)";
     Shrink "resize (shrink)";
+    Resync "resync";
     Migrate "migrate";
     AbortMigration "migrate --abort";
     Rename "rename";
@@ -125,6 +126,8 @@ impl Operation {
             Grow => row(&[Snapshot, RemoveSnapshot, Clone, Flatten, Migrate, Rename], &[Switching]),
             // A migration's source image keeps its size, so data cut off by a shrink would reappear.
             Self::Shrink => row(&[], &[Migrating, RbdMigration]),
+            // A new copy must not begin during a change that needs one, or the removal of a snapshot.
+            Self::Resync => row(&[], &[Trashed, Migrating, RbdMigration]),
             Migrate => Rule { ancestors: CHANGING, ..row(&[], &[Released, Trashed]) },
             Self::AbortMigration => Rule { ancestors: CHANGING, ..row(&[], &[]) },
             Rename => row(&[Snapshot, RemoveSnapshot, Flatten, Grow, Migrate], &[Trashed, Switching]),

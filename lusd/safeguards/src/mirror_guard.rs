@@ -7,14 +7,12 @@
 //!
 //! * is part of a transfer that has begun, even an interrupted one, or
 //! * follows a user snapshot in a transfer that is still to come.
-//!
-//! LUS foresees a resync only if it has asked for one. Before any other full copy, the administrator waits for trimming.
 
 use std::collections::BTreeMap;
 
 use lusd_ceph::{Image, Pool, Result, SnapshotEntry, SnapshotKind};
 
-use crate::resync::{awaits_resync, mark_for_resync};
+use crate::resync::mark_for_resync;
 
 /// Begins the name of the snapshot up to which journal-based mirroring is making a full copy.
 const SYNC_POINT_PREFIX: &str = ".rbd-mirror.";
@@ -31,29 +29,11 @@ pub enum MirrorWait {
     /// No rbd-mirror has the image open, so the wait may be long.
     #[error("rbd-mirror may still need it, and is not replicating the image")]
     Peer,
-    /// The image is marked for a resync, which could begin before the OSDs have trimmed the snapshot.
-    #[error(
-        "only the oldest snapshot can be removed until the resync has ended and LUS_MIRROR_RESYNC is cleared"
-    )]
-    Resync,
-}
-
-impl MirrorWait {
-    /// Whether the wait is unlikely to end unless an administrator acts.
-    pub fn is_long(self) -> bool {
-        matches!(self, Self::Peer | Self::Resync)
-    }
 }
 
 /// The ID of the snapshot up to which journal-based mirroring is making a full copy.
 pub(crate) fn sync_point(entries: &[SnapshotEntry]) -> Option<u64> {
     entries.iter().rfind(|it| it.name.starts_with(SYNC_POINT_PREFIX)).map(|it| it.id)
-}
-
-/// Whether one of `ids` is newer than a snapshot that stays. Only then can their removal harm a later full copy.
-fn follows_kept_snapshot(entries: &[SnapshotEntry], ids: &[u64]) -> bool {
-    let oldest = entries.iter().find(|it| it.kind != SnapshotKind::Mirror && !ids.contains(&it.id));
-    oldest.is_some_and(|oldest| ids.iter().any(|id| *id > oldest.id))
 }
 
 /// The progress of an image's peers.
@@ -119,16 +99,13 @@ impl<'a> Peers<'a> {
 pub async fn mirror_wait(image: &Image, pool: &Pool, ids: &[u64]) -> Result<Option<MirrorWait>> {
     let entries = pool.snapshot_entries(image.id()).await?;
     let Some(peers) = Peers::of(&entries) else { return Ok(None) };
-    if follows_kept_snapshot(&entries, ids) && awaits_resync(pool, image.id()).await? {
-        return Ok(Some(MirrorWait::Resync));
-    }
     let have_copies = image.peer_reports().await?.show_complete_copies(peers.linked.len());
     let is_attached = pool.is_watched_by_mirror(image.id()).await?;
     Ok(Peers { have_copies, is_attached, ..peers }.wait(ids))
 }
 
 /// Removes a user snapshot or a half-removed one, unless rbd-mirror needs it. Returns the reason if it stays. With
-/// `force`, it is removed anyway, and the copy is marked for a resync. `pool` is the image's pool.
+/// `force`, it is removed anyway, and a copy that the caller has not dropped is marked for a resync. `pool` is the image's pool.
 ///
 /// # Errors
 /// As [`Image::remove_snapshot`].

@@ -29,10 +29,12 @@ use self::plan::Plan;
 use crate::confirmed::{CONFIRMED_KEY, is_confirmed};
 use crate::mirror_guard::sync_point;
 use crate::resync::{RESYNC_KEY, resync_mark};
-use crate::stamp::{STAMP_KEY, Stamp, stamp};
+use crate::stamp::{STAMP_KEY, Stamp, is_awaited, stamp};
 
 /// The header's attribute with the [`Record`]. Unlike metadata, it does not reach copies and clones.
 const RECORD_XATTR: &str = "lus.promotion";
+/// The header's attribute of an image that another tool may have promoted by force.
+const FOREIGN_XATTR: &str = "lus.foreign_promotion";
 /// The metadata key of an image that is served although LUS cannot tell how it was promoted. The value is the image's ID,
 /// so that the mark does not apply to copies and clones.
 pub const UNVERIFIED_KEY: &str = "lus_unverified";
@@ -52,7 +54,7 @@ pub enum DataState {
     Complete,
     /// The data is from one moment, which is not earlier than this time.
     Consistent(Option<u64>),
-    /// As `Consistent`, unless rbd-mirror was restarted during its last transfer.
+    /// As `Consistent`, unless rbd-mirror was restarted during one of its last two transfers.
     Likely(Option<u64>),
     /// The data is partly from an unfinished transfer, and no earlier state exists.
     Mixed,
@@ -243,18 +245,19 @@ impl MirroredImage {
         })
     }
 
-    /// The user snapshots that certainly have the data of their originals, also after a promotion. Oldest first.
-    pub fn sound_snapshots(&self) -> Vec<&SnapshotEntry> {
+    /// The snapshots of disk groups that the owner has taken while it held the image's I/O, and that have the data of their
+    /// originals, also after a promotion. Oldest first.
+    pub fn confirmed_snapshots(&self) -> Vec<&SnapshotEntry> {
         let (CopyState::Copy { data, .. } | CopyState::Primary { data, .. }) = self.state else {
             return Vec::new();
         };
-        let is_sound = (data.is_certain() || data == DataState::Mixed) && self.defect().is_none();
-        if is_sound { plan::transferred_snapshots(&self.history.entries) } else { Vec::new() }
-    }
-
-    /// Whether the owner is known to have taken this member's snapshot of a group while it held the image's I/O.
-    pub fn has_confirmed(&self, snapshot: &str) -> bool {
-        is_confirmed(&self.header, snapshot)
+        if matches!(data, DataState::Outdated | DataState::Unknown) || self.defect().is_some() {
+            return Vec::new();
+        }
+        // A confirmation arrives after its snapshot's data, so it also holds if the copy is only likely to be consistent.
+        let mut snapshots = plan::transferred_snapshots(&self.history.entries);
+        snapshots.retain(|entry| is_confirmed(&self.header, &entry.name));
+        snapshots
     }
 
     /// Whether another tool has promoted the image, so that it may mix the data of two points in time.
@@ -262,21 +265,14 @@ impl MirroredImage {
         self.state == CopyState::Primary { data: DataState::Unknown, is_by_lus: false }
     }
 
-    /// Whether the image [is unverified](Self::is_unverified), and its promotion is known to have been forced.
-    ///
-    /// # Errors
-    /// Any error from librbd.
-    pub async fn was_forced_by_other_tool(&self) -> Result<bool> {
-        if !self.is_unverified() || self.has_journal() {
-            return Ok(self.is_unverified() && sync_point(&self.history.entries).is_some());
-        }
-        let image = Image::open_by_id(&self.pool, &self.id, OpenMode::ReadOnly).await?;
-        let reports = image.peer_reports().await;
-        image.close().await?;
-        let stamp = Stamp::of(&self.header);
-        let is_own = stamp.as_ref().is_some_and(|stamp| stamp.image_id == self.id);
-        let stamp = stamp.filter(|_| !is_own);
-        Ok(!is_own && plan::shows_force(&self.history.entries, stamp.as_ref(), reports?.show_following()))
+    /// Whether a promotion here may have been forced, and no other site has finished a transfer after a full copy since.
+    pub(crate) fn may_await_resync(&self) -> bool {
+        let may_be_forced = self.record().is_some_and(|record| record.data != DataState::Complete)
+            || self.history.xattrs.contains_key(FOREIGN_XATTR)
+            || self.header.metadata.get(UNVERIFIED_KEY) == Some(&self.id);
+        let oldest = self.history.entries.iter().find(|entry| is_awaited(entry));
+        let stamp = Stamp::of(&self.header).filter(|stamp| stamp.image_id == self.id);
+        may_be_forced && stamp.zip(oldest).is_none_or(|(stamp, oldest)| oldest.id <= stamp.full_copy_id)
     }
 
     /// Takes over a primary that has come from another site, by replacing that site's stamp. librbd will remove the
@@ -295,12 +291,14 @@ impl MirroredImage {
             tracing::warn!("the image was promoted without lus map promote, and may have half of a transfer");
             self.pool.set_image_metadata(&self.id, UNVERIFIED_KEY, Some(&self.id)).await?;
         }
-        if !has_arrived {
-            Ok(())
-        } else if self.was_forced_by_other_tool().await? {
-            Stamp::before_full_copy(&self.id).store(&self.pool).await
-        } else {
-            stamp(&self.pool, &self.id).await
+        match self.state {
+            _ if !has_arrived => Ok(()),
+            CopyState::Primary { data, is_by_lus: false } if data != DataState::Complete => {
+                let op = WriteOp::new().assert_exists().setxattr(FOREIGN_XATTR, "1");
+                self.pool.write(&Image::header_object_of(&self.id), op).await?;
+                Stamp::before_full_copy(&self.id).store(&self.pool).await
+            }
+            _ => stamp(&self.pool, &self.id).await,
         }
     }
 
@@ -383,7 +381,14 @@ impl MirroredImage {
         let begun = begun.filter(|_| is_edited);
         let is_full_copy =
             begun.is_none() && plan::is_unfinished(&entries[at + 1..]) && self.may_be_full_copy(at).await?;
-        let plan = plan::plan(entries, at, self.foreign_stamp().as_ref(), is_full_copy);
+        let mut plan = plan::plan(entries, at, self.foreign_stamp().as_ref(), is_full_copy);
+        // A restarted rbd-mirror removes the snapshot of a transfer that shows no progress, but may have written objects.
+        let newest = entries.last().map_or(0, |entry| entry.id);
+        if let DataState::Consistent(time_us) = plan.data
+            && self.pool.snapshot_sequence(&self.id).await? > newest
+        {
+            plan.data = DataState::Likely(time_us);
+        }
         Ok(Some(Plan { data: begun.map_or(plan.data, |record| record.data), ..plan }))
     }
 

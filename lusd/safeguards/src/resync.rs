@@ -1,5 +1,8 @@
 //! The mark on a mirrored image whose copy at another site may be wrong.
 //!
+//! `lus` usually replaces a copy instead. The mark remains for journal-based mirroring, for a site that has yet to resync, and for
+//! the removal of a snapshot that has raced with a transfer. Releases up to 1.0.0-rc.1 set it for every such change.
+//!
 //! The mark is image metadata, so rbd-mirror takes it to the copy together with the change that caused it. It names the image's
 //! global ID, so it does not apply to a clone, or once mirroring was disabled and enabled again.
 
@@ -24,21 +27,15 @@ pub fn resync_mark<'a>(header: &'a ImageHeader, global_id: &str) -> Option<Resyn
     (marked == global_id).then_some(ResyncMark { image_id, cause })
 }
 
-/// Whether an image was marked at this site, so that a resync of its copy may begin at any time.
-pub(crate) async fn awaits_resync(pool: &Pool, image_id: &str) -> Result<bool> {
-    let header = pool.image_header(image_id, &[RESYNC_KEY]).await?;
-    if !header.metadata.contains_key(RESYNC_KEY) {
-        return Ok(false);
-    }
-    let Some(global_id) = pool.mirror_ids().await?.remove(image_id) else { return Ok(false) };
-    Ok(resync_mark(&header, &global_id).is_some_and(|mark| mark.image_id == image_id))
-}
-
-/// Marks an image, if it is mirrored. Call this before the change that `cause` names.
+/// Marks an image, if it is mirrored. Call this before the change that `cause` names. An earlier mark stays, because it
+/// may say that this image is the wrong one.
 ///
 /// # Errors
 /// Any RADOS error.
 pub async fn mark_for_resync(pool: &Pool, image_id: &str, cause: &str) -> Result<()> {
-    let Some(global_id) = pool.mirror_ids().await?.remove(image_id) else { return Ok(()) };
+    let Some(global_id) = pool.mirror_id(image_id).await? else { return Ok(()) };
+    if resync_mark(&pool.image_header(image_id, &[RESYNC_KEY]).await?, &global_id).is_some() {
+        return Ok(());
+    }
     pool.set_image_metadata(image_id, RESYNC_KEY, Some(&format!("{global_id} {image_id} {cause}"))).await
 }

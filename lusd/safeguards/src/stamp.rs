@@ -116,7 +116,10 @@ pub async fn stamp_snapshots(image: &Image, pool: &Pool) {
 }
 
 /// Whether the images of a pool or namespace can be mirrored.
-async fn pool_has_mirroring(pool: &Pool) -> Result<bool> {
+///
+/// # Errors
+/// Any RADOS error.
+pub async fn pool_has_mirroring(pool: &Pool) -> Result<bool> {
     match pool.read(MIRRORING, ReadOp::new().omap_vals_by_keys([MODE_KEY])).await {
         Err(error) if error.is_not_found() => Ok(false),
         reply => Ok(reply?.omap.contains_key(MODE_KEY)),

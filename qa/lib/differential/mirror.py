@@ -36,24 +36,6 @@ class Mirror:
         copy, begun, ended = await self._transfer(disk)
         disk.verify_image("the mirror's copy", await self.site.export(copy), begun, ended)
 
-    async def resync(self, disk: Disk) -> None:
-        """Follows doc/site.md."""
-
-        async def is_trimmed() -> bool:
-            return b"removed_snaps_queue" not in await disk.site.run("ceph osd pool ls detail")
-
-        await self._transfer(disk)
-        await until("the OSDs have trimmed all removed snapshots", is_trimmed)
-        old = {snapshot["id"] for snapshot in await self._snapshots(disk)}
-        await self.site.run(f"rbd mirror image resync {disk.image}")
-
-        async def is_replaced() -> bool:
-            return any(it["id"] not in old and it["namespace"].get("complete") for it in await self._snapshots(disk))
-
-        await until("the resync has ended", is_replaced)
-        if b"lus_resync" in await disk.site.run(f"rbd image-meta list {disk.image}"):
-            await disk.site.run(f"rbd image-meta remove {disk.image} lus_resync")
-
     async def _transfer(self, disk: Disk) -> tuple[str, int, int]:
         """Returns the name of an up-to-date copy, and the model's times around its snapshot."""
         begun, name, snapshot_id = disk.model.now(), None, None

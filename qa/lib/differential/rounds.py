@@ -20,7 +20,7 @@ class Subject:
         self.disk, self.backups = disk, Backups(disk)
         self.mirror = mirror if disk.kind.mirror else None
         self._run = disk.site.run
-        # Some rounds need a resync afterwards, which is slow.
+        # Some rounds replace the copy, which is slow.
         self._avoids_resync = disk.kind.mirror == "snapshot" and not may_resync
         self._has_parent = bool(disk.kind.parents)
         self._rng = random.Random()
@@ -56,10 +56,6 @@ class Subject:
         else:
             begun = disk.model.now()
             disk.verify_image("`rbd export`", await disk.site.export(disk.image), begun, disk.model.now())
-
-    async def _resync(self) -> None:
-        if self.mirror and self.disk.kind.mirror == "snapshot":
-            await self.mirror.resync(self.disk)
 
     async def many_commands(self) -> None:
         await self.disk.bursts(30)
@@ -98,7 +94,6 @@ class Subject:
         self.disk.model.reset(self.backups.snapshots[name])
         await self.disk.await_served()
         await self.disk.bursts(1)
-        await self._resync()
 
     async def resize(self) -> None:
         """Shrinks the disk to the middle of an object, and then grows it under load."""
@@ -114,8 +109,6 @@ class Subject:
         async with disk.load():
             await self._run(f"lus lu resize {disk.image} {larger // KIB}K")
         disk.model.settle(disk.size, bytes(larger - disk.size))
-        if not self._avoids_resync:
-            await self._resync()
 
     async def move(self) -> None:
         disk = self.disk
@@ -129,7 +122,8 @@ class Subject:
         if not self._avoids_resync:
             async with self.disk.load():
                 await self._run(f"rbd sparsify --no-progress {self.disk.image}")
-            await self._resync()
+            if self.mirror and self.disk.kind.mirror == "snapshot":
+                await self._run(f"lus lu resync {self.disk.image} {SURE}")
 
     async def flatten(self) -> None:
         if self._has_parent:

@@ -1,7 +1,5 @@
 """The loss of a site, and its return, as doc/site.md describes them."""
 
-import re
-
 import qa
 from recovery import runbook
 from recovery.backup_page import NewSite
@@ -21,8 +19,6 @@ class TwoSites:
     def __init__(self, drill: Drill, b: Site) -> None:
         self.drill, self.estate, self.admin = drill, drill.estate, drill.admin
         self.a, self.b = drill.site, b
-        # Commands that LUS has printed for the lost site.
-        self._for_site_a: list[str] = []
         self.admin.values |= {"TARGET": TARGET, "HOST": self.estate.web.iqn, "NETWORK-A": self.a.subnet, "NETWORK-B": b.subnet}
 
     def _perform(self, heading: str, default: str, phrases: runbook.Phrases, facts: runbook.Facts) -> None:
@@ -69,8 +65,6 @@ class TwoSites:
     def _roll_back(self) -> None:
         qa.require(any("rollback" in command for command in self.admin.owed), "no command has printed the rollback of the disk group")
         self.admin.follow_advice(self.b, "rollback")
-        self._for_site_a = re.findall(r"run at the other site: (.*)", self.admin.said)
-        self.admin.owed = [command for command in self.admin.owed if command not in self._for_site_a]
 
     def fail_over(self) -> None:
         phrases: runbook.Phrases = {
@@ -97,7 +91,6 @@ class TwoSites:
             self.transfer(self.b, self.a)
             self._await_no_warning("LUS_MIRROR_NO_COPY")
 
-        self.admin.owed = self._for_site_a
         self.a.revive()
         self.a.start_mirror()
         phrases: runbook.Phrases = {
@@ -105,30 +98,8 @@ class TwoSites:
             r"wait for trimming": lambda: self._await_trimming(self.b),
             r"^Wait until each image is `up\+replaying`": lambda: qa.await_true("each image is up+replaying", is_replaying, 3 * WAIT_S, pause=3),
             r"^Wait until site B no longer reports `LUS_MIRROR_NO_COPY`": await_copies,
-            r"resync those copies": self._resync_wrong_copies,
         }
-        self._perform("Site A is there again", "a", phrases, {r"site B has not promoted an image": False, r"LUS_MIRROR_RESYNC": True})
-        self.admin.follow_advice(self.a)
-
-    def _resync_wrong_copies(self) -> None:
-        """The section calls the primary site A, which is site B here."""
-        health = self.drill.health().partition("] LUS_MIRROR_RESYNC")[2].partition("\n[")[0]
-        disks = tuple(disk for disk in DISKS if f"{disk}:" in health or f"{disk} " in health)
-        if not disks:
-            return
-
-        def clear() -> None:
-            self.admin.type(self.b, _span("Resync a copy", "rbd image-meta"))
-            self.transfer(self.b, self.a, disks)
-
-        phrases: runbook.Phrases = {
-            r"^Wait until `rbd snap ls": lambda: each(lambda disk: self.a.await_copy(disk, self.b), disks),
-            r"wait for trimming": lambda: self._await_trimming(self.b),
-            r"^Otherwise clear it": clear,
-        }
-        self.admin.disks = disks
-        self.admin.perform(PAGE, "Resync a copy", {"a": self.b, "b": self.a}, "a", phrases, {r"the warning has changed": False})
-        self.admin.disks = DISKS
+        self._perform("Site A is there again", "a", phrases, {r"site B has not promoted an image": False})
 
     def fail_back(self) -> None:
         def start() -> None:
@@ -142,11 +113,6 @@ class TwoSites:
             r"^Start the daemons at site A": start,
         }
         self._perform("Planned switchover", "b", phrases, {})
-
-
-def _span(heading: str, start: str) -> str:
-    """The code span of a section that begins with `start`."""
-    return start + " ".join(runbook.section(PAGE, heading).split()).partition(f"`{start}")[2].partition("`")[0]
 
 
 def lose_site(drill: Drill, new_site: NewSite) -> None:

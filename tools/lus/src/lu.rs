@@ -36,6 +36,7 @@ mod rename;
 mod renames;
 mod reservation;
 mod resize;
+mod resync;
 mod rm;
 mod rollback;
 mod schedule;
@@ -202,7 +203,8 @@ const FLATTEN_EXAMPLES: &str = "Examples:\
  Afterwards the parent's snapshot can be removed.\
  \n\nIf the flattened disk has clones of its own, their I/O pauses briefly at the end, while the daemons reopen \
  their images. A disk cannot be flattened while it is being migrated, or while one of its parents or clones is \
- being migrated or flattened.";
+ being migrated or flattened.\
+ \n\nA mirrored clone needs --yes-i-really-mean-it, because the other site then deletes its copy and makes a new one.";
 
 const LS_EXAMPLES: &str = "OWNER is the daemon that is assigned to serve the disk. STATE is one of:\
  \n\n    serving    the owner daemon is serving the disk normally\
@@ -472,6 +474,17 @@ pub(crate) enum LuCommand {
         /// Logical unit to flatten
         #[arg(value_name = "LU")]
         lu: LuName,
+        #[command(flatten)]
+        really: Really,
+    },
+    /// Replace the copy of a mirrored logical unit at the other site
+    #[command(after_long_help = resync::EXAMPLES)]
+    Resync {
+        /// Logical unit whose copy to replace
+        #[arg(value_name = "LU")]
+        lu: LuName,
+        #[command(flatten)]
+        really: Really,
     },
     /// Rename a logical unit and its image
     #[command(after_long_help = RENAME_EXAMPLES)]
@@ -542,6 +555,16 @@ impl LuCommand {
     }
 
     async fn run_planned(&self, session: &Session) -> Result<Reply> {
+        let Some(plan) = self.plan(session).await else { return Box::pin(self.execute(session)).await };
+        // The disk may be renamed while the command runs.
+        let map = if self.may_replace_copy() { session.map_if_any().await? } else { None };
+        let lus = Vec::from_iter(plan.lus.iter().filter_map(|name| Some(map.as_ref()?.lu_named(name)?.id)));
+        let done = operation::run(session, operation::Work::Command(self), plan).await;
+        Box::pin(resync::start_copies(session, &lus, done)).await
+    }
+
+    /// Runs one of several commands, whose caller ends with [`resync::start_copies`].
+    async fn run_as_step(&self, session: &Session) -> Result<Reply> {
         match self.plan(session).await {
             Some(plan) => operation::run(session, operation::Work::Command(self), plan).await,
             None => Box::pin(self.execute(session)).await,
@@ -590,7 +613,8 @@ impl LuCommand {
                     clone::clone(session, source, new, data_pool.as_deref(), *object_size, *if_exists);
                 if_exists.check(cloned.await?)
             }
-            Self::Flatten { lu } => flatten::flatten(session, lu).await,
+            Self::Flatten { lu, really } => flatten::flatten(session, lu, really.yes).await,
+            Self::Resync { lu, really } => resync::resync(session, lu, really.yes).await,
             Self::Rename { lu, new, forget } => rename::rename(session, lu, new, *forget).await,
             Self::ForgetNames { lu } => rename::forget_names(session, lu).await,
             Self::Trash { lu, really } => trash::trash(session, lu, really.yes).await,

@@ -12,8 +12,6 @@ use crate::{Image, Pool, Result, error::check, rados::pool_limit::blocking_in};
 const PAGE: usize = 256;
 /// The status description that rbd-mirror reports for an image that is primary at its own site.
 const PRIMARY: &str = "local image is primary";
-/// The status description of a copy that has diverged from the primary.
-const SPLIT_BRAIN: &str = "split-brain";
 /// The field that the description has while rbd-mirror is replaying a journal.
 const IS_REPLAYING_JOURNAL: &str = "entries_behind_primary";
 /// The status description that librbd makes up for a site without a report.
@@ -59,11 +57,9 @@ impl PeerReports {
         self.0.iter().all(|(report, _)| report.is_empty() || report == NOT_FOUND)
     }
 
-    /// Whether another site has last reported that it copies snapshots from here, rather than that it has its own data.
-    /// `None` if no site has reported either.
-    pub fn show_following(&self) -> Option<bool> {
-        let any = |text: &str| self.0.iter().any(|(report, _)| report.contains(text));
-        if any(IS_REPLAYING) { Some(true) } else { (any(PRIMARY) || any(SPLIT_BRAIN)).then_some(false) }
+    /// Whether another site has last reported that it copies snapshots from here.
+    pub fn show_following(&self) -> bool {
+        self.0.iter().any(|(report, _)| report.contains(IS_REPLAYING))
     }
 
     /// Whether other sites have reported on an image with a journal, and none is replaying it or has the primary.
@@ -89,6 +85,33 @@ impl Image {
             // SAFETY: the handle is live and `id` is a valid out pointer.
             let rc = unsafe { sys::rbd_mirror_image_create_snapshot(inner.raw(), &mut id) };
             check("rbd_mirror_image_create_snapshot", inner.name(), rc).map(drop)
+        })
+        .await
+    }
+
+    /// Enables snapshot-based mirroring under a new global ID, and takes the first mirror snapshot.
+    ///
+    /// # Errors
+    /// EINVAL unless the pool's mirroring has the mode `image`; EBUSY if the lock holder refuses the snapshot.
+    pub async fn enable_mirroring(&self) -> Result<()> {
+        self.call_with_probes("rbd_mirror_image_enable2", |inner| {
+            // SAFETY: the handle is live.
+            let rc =
+                unsafe { sys::rbd_mirror_image_enable2(inner.raw(), sys::RBD_MIRROR_IMAGE_MODE_SNAPSHOT) };
+            check("rbd_mirror_image_enable2", inner.name(), rc).map(drop)
+        })
+        .await
+    }
+
+    /// Disables mirroring, and removes the mirror snapshots. The other sites then delete their copies.
+    ///
+    /// # Errors
+    /// EINVAL for a non-primary image; EBUSY if one of its clones is mirrored.
+    pub async fn disable_mirroring(&self) -> Result<()> {
+        self.call_with_probes("rbd_mirror_image_disable", |inner| {
+            // SAFETY: the handle is live.
+            let rc = unsafe { sys::rbd_mirror_image_disable(inner.raw(), false) };
+            check("rbd_mirror_image_disable", inner.name(), rc).map(drop)
         })
         .await
     }

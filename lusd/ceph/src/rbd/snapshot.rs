@@ -109,7 +109,7 @@ impl Image {
         .await
     }
 
-    /// Removes a [half-removed](crate::SnapshotEntry::is_half_removed) snapshot, if it still exists.
+    /// Removes a [half-removed](crate::SnapshotEntry::is_half_removed) snapshot or a mirror snapshot, if it still exists.
     pub async fn finish_snapshot_removal(&self, id: u64) -> Result<()> {
         self.call("rbd_snap_remove_by_id", move |inner| {
             // SAFETY: the handle is live.

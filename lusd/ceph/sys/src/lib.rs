@@ -178,6 +178,8 @@ pub type librbd_progress_fn_t = Option<extern "C" fn(offset: u64, total: u64, pt
 pub type rbd_lock_mode_t = c_uint;
 /// A C enum: `RBD_MIRROR_IMAGE_*`.
 pub type rbd_mirror_image_state_t = c_uint;
+/// A C enum: `RBD_MIRROR_IMAGE_MODE_*`.
+pub type rbd_mirror_image_mode_t = c_uint;
 /// A C enum: `RBD_MIRROR_MODE_*`.
 pub type rbd_mirror_mode_t = c_uint;
 /// A C enum: `MIRROR_IMAGE_STATUS_STATE_*`.
@@ -191,6 +193,7 @@ pub const RBD_LOCK_MODE_EXCLUSIVE: rbd_lock_mode_t = 0;
 pub const RBD_MIRROR_IMAGE_DISABLING: rbd_mirror_image_state_t = 0;
 pub const RBD_MIRROR_IMAGE_ENABLED: rbd_mirror_image_state_t = 1;
 pub const RBD_MIRROR_IMAGE_DISABLED: rbd_mirror_image_state_t = 2;
+pub const RBD_MIRROR_IMAGE_MODE_SNAPSHOT: rbd_mirror_image_mode_t = 1;
 pub const RBD_MIRROR_MODE_DISABLED: rbd_mirror_mode_t = 0;
 pub const RBD_CONFIG_SOURCE_CONFIG: rbd_config_source_t = 0;
 pub const RBD_CONFIG_SOURCE_POOL: rbd_config_source_t = 1;
@@ -472,6 +475,8 @@ unsafe extern "C" {
         opts: rbd_image_options_t,
     ) -> c_int;
     pub fn rbd_mirror_image_create_snapshot(image: rbd_image_t, snap_id: *mut u64) -> c_int;
+    pub fn rbd_mirror_image_disable(image: rbd_image_t, force: bool) -> c_int;
+    pub fn rbd_mirror_image_enable2(image: rbd_image_t, mode: rbd_mirror_image_mode_t) -> c_int;
     pub fn rbd_mirror_image_get_global_status(
         image: rbd_image_t,
         status: *mut rbd_mirror_image_global_status_t,

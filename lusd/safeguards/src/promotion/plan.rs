@@ -84,7 +84,8 @@ pub(super) fn plan(entries: &[SnapshotEntry], at: usize, stamp: Option<&Stamp>, 
         return with(DataState::Consistent(transferred), true);
     }
     if !is_full_copy {
-        // The base has the data of the snapshot that was transferred before it.
+        // The base has the data of the snapshot that was transferred before it. If a restarted rbd-mirror has replaced the
+        // base, it also has a part of its own transfer, and nothing shows that.
         let user = entries[..at].last().filter(|entry| entry.kind == SnapshotKind::User);
         let time = stamp.and_then(|stamp| {
             let (user_us, name) = &stamp.user_snapshot;
@@ -94,7 +95,7 @@ pub(super) fn plan(entries: &[SnapshotEntry], at: usize, stamp: Option<&Stamp>, 
                 0
             }))
         });
-        return with(DataState::Consistent(time), false);
+        return with(DataState::Likely(time), false);
     }
     // A rollback to the base would erase the disk. The next snapshot has the base's data, unless a user snapshot precedes it.
     match later.split_first() {
@@ -127,28 +128,6 @@ pub(super) fn after_foreign_promotion(entries: &[SnapshotEntry], stamp: Option<&
         Some(stamp) if stamp.sequence >= source_id => DataState::Unknown,
         _ if last.is_demotion => DataState::Complete,
         _ => DataState::Consistent(stamp.map(|stamp| stamp.time_us).filter(|time_us| *time_us != 0)),
-    }
-}
-
-/// Whether the snapshots of an image that [`after_foreign_promotion`] cannot judge show that the promotion was forced.
-/// `is_followed` tells whether another site copies the image, or is `None` if no site says so.
-pub(super) fn shows_force(
-    entries: &[SnapshotEntry],
-    stamp: Option<&Stamp>,
-    is_followed: Option<bool>,
-) -> bool {
-    let mut mirrors = entries.iter().rev().filter_map(|entry| entry.mirror).peekable();
-    let since = std::iter::from_fn(|| mirrors.next_if(|it| it.is_primary && !it.is_demotion)).count();
-    match mirrors.next() {
-        // An orphan, or a transfer, unless it has brought the other site's last demotion.
-        Some(last) if !last.is_primary => {
-            let is_superseded = stamp.zip(last.source_id).is_some_and(|(stamp, id)| stamp.sequence >= id);
-            !last.is_demotion || !last.is_complete || is_superseded
-        }
-        // This site has cancelled its own demotion.
-        Some(_) if stamp.is_none() => false,
-        // librbd removes a demotion only once the other site follows, and with a later snapshot than the promotion's.
-        _ => is_followed.map_or(since == 1, |is_followed| !is_followed),
     }
 }
 

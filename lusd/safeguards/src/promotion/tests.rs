@@ -3,7 +3,7 @@ use lusd_ceph::{MirrorSnapshot, SnapshotEntry, SnapshotKind};
 
 use super::DataState::{self, Consistent, Likely, Mixed, Outdated, Unknown};
 use super::Record;
-use super::plan::{after_foreign_promotion, after_pruning, base, plan, shows_force, transferred_snapshots};
+use super::plan::{after_foreign_promotion, after_pruning, base, plan, transferred_snapshots};
 use crate::stamp::Stamp;
 
 /// Builds snapshots with the IDs 1, 2 and so on, and the times 10, 20 and so on. A copy's source has the ID plus 100.
@@ -54,7 +54,7 @@ fn check(snapshots: &str, is_full_copy: bool, data: DataState, edits: &[HistoryE
     let plan = plan(&entries, base(&entries).unwrap(), Some(&stamp(100)), is_full_copy);
     assert_eq!((plan.data, &plan.edits[..]), (data, edits));
     assert_eq!(plan.rolls_back, snapshots.contains(['I', 'd', 'o']) && data != Mixed);
-    assert_eq!(plan.adds_orphan, matches!(data, Likely(_)));
+    assert_eq!(plan.adds_orphan, is_full_copy && matches!(data, Likely(_)));
 }
 
 #[test]
@@ -71,13 +71,13 @@ fn idle_copy_keeps_its_data() {
 
 #[test]
 fn unfinished_transfer_is_rolled_back_whatever_was_interrupted() {
-    check("C I", false, Consistent(Some(5)), &orphans(&[2], false));
-    check("C d", false, Consistent(Some(5)), &orphans(&[2], false));
-    check("C u I", false, Consistent(Some(5)), &orphans(&[2, 3], false));
-    check("C I O O", false, Consistent(Some(5)), &orphans(&[2, 3, 4], false));
-    check("C o O", false, Consistent(Some(5)), &orphans(&[2, 3], false));
+    check("C I", false, Likely(Some(5)), &orphans(&[2], false));
+    check("C d", false, Likely(Some(5)), &orphans(&[2], false));
+    check("C u I", false, Likely(Some(5)), &orphans(&[2, 3], false));
+    check("C I O O", false, Likely(Some(5)), &orphans(&[2, 3, 4], false));
+    check("C o O", false, Likely(Some(5)), &orphans(&[2, 3], false));
     check("X I", true, Outdated, &orphans(&[2], false));
-    check("u C I", false, Consistent(Some(6)), &orphans(&[3], false));
+    check("u C I", false, Likely(Some(6)), &orphans(&[3], false));
 }
 
 #[test]
@@ -110,7 +110,7 @@ fn orphan_whose_transfer_was_pruned_keeps_the_data() {
 #[test]
 fn stamp_of_a_later_snapshot_gives_no_time() {
     let entries = history("C I");
-    assert_eq!(plan(&entries, 0, Some(&stamp(101)), false).data, Consistent(None));
+    assert_eq!(plan(&entries, 0, Some(&stamp(101)), false).data, Likely(None));
 }
 
 #[test]
@@ -129,28 +129,6 @@ fn foreign_promotion_is_trusted_only_if_its_last_transfer_is_left_and_complete()
             expected,
             "{snapshots}"
         );
-    }
-}
-
-#[test]
-fn promotion_counts_as_forced_only_with_evidence() {
-    for (snapshots, sequence, is_followed, expected) in [
-        ("P", Some(100), None, true),
-        ("u P", None, None, true),
-        ("X P", Some(100), None, true),
-        ("P P", Some(100), Some(false), true),
-        ("C I O O p p", Some(100), None, true),
-        ("d P", Some(100), None, true),
-        ("D P", Some(101), None, true),
-        // A planned promotion, before and after librbd has removed the demotion. The other site's report can be old.
-        ("D P", Some(100), Some(false), false),
-        ("P P", Some(100), Some(true), false),
-        ("P P", Some(100), None, false),
-        ("P", Some(100), Some(true), false),
-        ("P X P", None, None, false),
-    ] {
-        let stamp = sequence.map(stamp);
-        assert_eq!(shows_force(&history(snapshots), stamp.as_ref(), is_followed), expected, "{snapshots}");
     }
 }
 

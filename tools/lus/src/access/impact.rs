@@ -96,6 +96,7 @@ impl<'a> Scope<'a> {
                 | LuCommand::Op(_)
                 | LuCommand::Clone { .. }
                 | LuCommand::Flatten { .. }
+                | LuCommand::Resync { .. }
                 | LuCommand::Rename { .. }
                 | LuCommand::ForgetNames { .. }
                 | LuCommand::Restore { .. },

@@ -57,6 +57,7 @@ const OF_DISKS: &[&str] = &[
     "lu schedule add",
     "lu schedule rm",
     "lu flatten",
+    "lu resync",
     "lu forget-names",
     "lu trash",
     "lu restore",

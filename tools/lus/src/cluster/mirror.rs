@@ -8,7 +8,8 @@ use lus_map::health::{CopyLag, MissingCopy, Resync};
 use lus_map::{Backend, Lu, LuId, LusMap, Timestamp};
 use lusd_ceph::{Cluster, Features, ImageHeader, PeerReports, SnapshotEntry};
 use lusd_safeguards::{
-    Lag, MAX_AGE_KEY, RESYNC_KEY, STAMP_KEY, UNVERIFIED_KEY, Unprotected, lag, resync_mark, unprotected,
+    Lag, MAX_AGE_KEY, NEW_COPY_KEY, RESYNC_KEY, STAMP_KEY, UNVERIFIED_KEY, Unprotected, awaits_new_copy, lag,
+    pool_has_mirroring, resync_mark, unprotected,
 };
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
@@ -56,6 +57,11 @@ pub(crate) async fn inspect(session: &Session, map: &LusMap) -> Findings {
         let (mut reports, twice) = reports.unwrap_or_default();
         found.primary_twice.extend(twice);
         for MirroredImage { lu, image_id, global_id, header, entries } in images.unwrap_or_default() {
+            if awaits_new_copy(&header, &image_id) {
+                found.unprotected.push((lu, MissingCopy::Dropped));
+                continue;
+            }
+            let Some(global_id) = global_id else { continue };
             let reports = reports.remove(&image_id).unwrap_or_default();
             let why = unprotected(&image_id, &header, &entries, &reports);
             let why = why.filter(|why| has_reports || *why != Unprotected::NoReport);
@@ -84,6 +90,7 @@ pub(crate) async fn inspect(session: &Session, map: &LusMap) -> Findings {
                     cause: mark.cause.to_owned(),
                     is_copy: mark.image_id != image_id,
                     is_primary,
+                    has_journal: entries.iter().all(|entry| entry.mirror.is_none()),
                 });
             }
         }
@@ -94,22 +101,29 @@ pub(crate) async fn inspect(session: &Session, map: &LusMap) -> Findings {
 struct MirroredImage {
     lu: LuId,
     image_id: String,
-    global_id: String,
+    /// `None` while the image is not mirrored.
+    global_id: Option<String>,
     header: ImageHeader,
     entries: Vec<SnapshotEntry>,
 }
 
-/// Reads the headers of the mirrored images among `units`, which must share one pool.
+/// Reads the headers of `units`, which must share one pool, if that has mirroring. The mirrored ones come first.
 async fn mirrored_images(cluster: &Cluster, units: &[Lu]) -> Option<Vec<MirroredImage>> {
     let Backend::Rbd { image, .. } = &units.first()?.backend else { return None };
     let until = Instant::now() + POOL_TIMEOUT;
     let pool = timeout_at(until, image::pool_of(cluster, &units[0], image)).await.ok()?.ok()?;
+    if !timeout_at(until, pool_has_mirroring(&pool)).await.ok()?.ok()? {
+        return None;
+    }
     let mut global_ids = timeout_at(until, pool.mirror_ids()).await.ok()?.ok()?;
     let (mut reads, mut found) = (JoinSet::<Option<MirroredImage>>::new(), Vec::new());
-    for lu in units {
-        let Backend::Rbd { image_id, .. } = &lu.backend else { continue };
-        let Some((image_id, global_id)) = global_ids.remove_entry(image_id) else { continue };
-        let (pool, lu) = (pool.clone(), lu.id);
+    let mut images = Vec::from_iter(units.iter().filter_map(|lu| match &lu.backend {
+        Backend::Rbd { image_id, .. } => Some((lu.id, image_id.clone(), global_ids.remove(image_id))),
+        Backend::Ram { .. } | Backend::Null { .. } => None,
+    }));
+    images.sort_by_key(|(_, _, global_id)| global_id.is_none());
+    for (lu, image_id, global_id) in images {
+        let pool = pool.clone();
         if reads.len() >= CONCURRENCY {
             found.extend(reads.join_next().await?.ok().flatten());
         }
@@ -119,7 +133,10 @@ async fn mirrored_images(cluster: &Cluster, units: &[Lu]) -> Option<Vec<Mirrored
         reads.spawn(async move {
             let read = async {
                 tokio::join!(
-                    pool.image_header(&image_id, &[RESYNC_KEY, STAMP_KEY, MAX_AGE_KEY, UNVERIFIED_KEY]),
+                    pool.image_header(
+                        &image_id,
+                        &[RESYNC_KEY, STAMP_KEY, MAX_AGE_KEY, UNVERIFIED_KEY, NEW_COPY_KEY]
+                    ),
                     pool.snapshot_entries(&image_id)
                 )
             };

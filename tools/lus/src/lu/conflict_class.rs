@@ -22,6 +22,18 @@ fn with_option(command: String, option: &str, value: Option<impl std::fmt::Displ
 }
 
 impl LuCommand {
+    /// Whether the command may drop the copy of a mirrored disk, or repeat one that has.
+    pub(super) fn may_replace_copy(&self) -> bool {
+        match self {
+            Self::Flatten { .. } | Self::Resync { .. } => true,
+            Self::Resize { really, .. }
+            | Self::Snap(SnapCommand::Rollback { really, .. })
+            | Self::Group(GroupCommand::Snap(GroupSnapCommand::Rollback { really, .. })) => really.yes,
+            Self::Snap(SnapCommand::Rm { force, .. } | SnapCommand::Purge { force, .. }) => force.yes,
+            _ => false,
+        }
+    }
+
     /// Returns the kind of image operation that the command performs, which decides its conflicts with other running
     /// commands. Returns `None` for a command that changes no existing image and is therefore always allowed.
     ///
@@ -109,7 +121,12 @@ impl LuCommand {
                 let size = object_size.map(|size| format!("{}B", size.0));
                 (&source.lu, Operation::Clone, with_option(command, "--object-size", size))
             }
-            Self::Flatten { lu } => (lu, Operation::Flatten, command!("lus lu flatten {}", lu)),
+            Self::Flatten { lu, really } => {
+                (lu, Operation::Flatten, with_confirmation(command!("lus lu flatten {}", lu), really.yes))
+            }
+            Self::Resync { lu, really } => {
+                (lu, Operation::Resync, with_confirmation(command!("lus lu resync {}", lu), really.yes))
+            }
             Self::Rename { lu, new, forget } => {
                 let option = if *forget { " --forget" } else { "" };
                 (lu, Operation::Rename, command!("lus lu rename {} {}", lu, new) + option)

@@ -8,20 +8,19 @@ use std::time::Duration;
 
 use lus_map::advice::printable;
 use lus_map::request::Request;
-use lus_map::{LuId, LuName};
-use lusd_ceph::{
-    Chain, Counted, Errno, Features, Image, ImageHeader, Maintenance, MirrorState, OpenMode, OwnerNote,
-};
+use lus_map::{LuId, LuName, command};
+use lusd_ceph::{Chain, Counted, Errno, Features, Image, ImageHeader, Maintenance, OpenMode, OwnerNote};
 use lusd_safeguards::{copy_up_all, mark_for_resync};
 use tokio::time::sleep;
 
 use super::disk::Disk;
 use super::family;
 use super::free_space::{self, Demand};
-use super::mirror::{check_may_detach, resync_advice};
+use super::mirror::check_may_detach;
 use super::observe::FLATTENING;
 use super::operation::until_served;
 use super::progress::progress;
+use super::resync::Cause;
 use crate::cli::error::{Failure, Result};
 use crate::cli::output::Reply;
 use crate::cluster::session::Session;
@@ -40,8 +39,8 @@ const REQUESTER_TIMEOUT: Duration = Duration::from_secs(2);
 ///
 /// # Errors
 /// ENOENT; EBUSY if the LU has held snapshots, clones that cannot be reopened, or another flatten; ENOSPC; EROFS if the
-/// lock holder rejects the request.
-pub(super) async fn flatten(session: &Session, name: &LuName) -> Result<Reply> {
+/// lock holder rejects the request; EPERM without `really` if the flatten replaces a copy at another site.
+pub(super) async fn flatten(session: &Session, name: &LuName, really: bool) -> Result<Reply> {
     let disk = Disk::find(session, name).await?;
     let chain = disk.chain().await?;
     let Some(parent) = family::parent_name(session, &chain.header).await? else {
@@ -54,15 +53,13 @@ pub(super) async fn flatten(session: &Session, name: &LuName) -> Result<Reply> {
     let descendants = check_descendants(session, &disk, &chain).await?;
     disk.check_holds_allow_flatten(session).await?;
     check_may_detach(session, &chain).await?;
+    disk.confirm_new_copy(session, Cause::Flatten, really).await?;
     session.claimed()?;
     check_no_other_flatten(&disk).await?;
     daemons::require_reopenable(session, &descendants).await?;
     let data_pool = image::data_pool(&disk.pool, &chain.header).await?;
     let inherited = Demand::copy(&disk, &data_pool, (Counted::WithParents, Some(Counted::Own)));
     free_space::require_all(session, "the flatten", &[inherited]).await?;
-    let is_mirrored =
-        disk.with(OpenMode::ReadOnly, async |image| Ok(image.mirror_state().await? != MirrorState::Disabled));
-    let is_mirrored = is_mirrored.await?;
     let mark = async |value| disk.pool.set_image_metadata(&disk.image_id, FLATTENING, value).await;
     if !disk.map.records_operations() {
         // Mark the flatten in the image's metadata, because during a LUS upgrade the map does not list running
@@ -74,10 +71,12 @@ pub(super) async fn flatten(session: &Session, name: &LuName) -> Result<Reply> {
             return Err(failure);
         }
     }
-    // With journal-based mirroring too, the flatten ends the warning about a mirrored clone and may not repair its copy.
-    match chain.header.features.contains(Features::JOURNALING) {
-        true => mark_for_resync(&disk.pool, &disk.image_id, "a flatten").await?,
-        false => disk.mark_for_resync("a flatten").await?,
+    disk.drop_copy(session, Cause::Flatten).await?;
+    // The flatten ends the warning about a mirrored clone, and may not repair the copy of a journal.
+    let has_journal_copy = chain.header.features.contains(Features::JOURNALING)
+        && disk.pool.mirror_id(&disk.image_id).await?.is_some();
+    if has_journal_copy {
+        mark_for_resync(&disk.pool, &disk.image_id, Cause::Flatten.name()).await?;
     }
     let flattened = copy_from_parent(session, &disk).await?;
     let header = disk.pool.image_header(&disk.image_id, &[FLATTENING]).await?;
@@ -95,9 +94,10 @@ pub(super) async fn flatten(session: &Session, name: &LuName) -> Result<Reply> {
             "logical unit '{name}' is flattened; it lacks the feature deep-flatten, so its snapshots still need {parent}"
         ),
     });
-    if is_mirrored {
-        let advice = resync_advice(&disk).await;
-        reply = reply.note(format!("its copy at the other site may lack the parent's data; {advice}"));
+    if has_journal_copy {
+        let advice = command!("rbd mirror image resync {}", disk.spec);
+        reply =
+            reply.note(format!("its copy at the other site may lack the parent's data; run there: {advice}"));
     }
     Ok(reply)
 }

@@ -299,6 +299,13 @@ impl Step<'_> {
             return Err(Failure::new(Errno::EBUSY, why));
         }
         image::check_inherited_options(&to, &self.to, (spec, &chain.header)).await?;
+        if disk.awaits_new_copy().await? {
+            let give_up = command!("rbd image-meta remove {} {}", spec, lusd_safeguards::NEW_COPY_KEY);
+            let why = format!(
+                "image {spec} is about to be mirrored again, and its copy would not follow; first: {give_up}"
+            );
+            return Err(Failure::new(Errno::EBUSY, why));
+        }
         disk.with(OpenMode::ReadOnly, async |image| {
             image::check_servable(&disk.pool, image, spec).await?;
             match image.mirror_state().await? {

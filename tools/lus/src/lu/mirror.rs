@@ -1,13 +1,12 @@
-//! Protects the copy of a mirrored disk: delays the removal of snapshots, and reports the changes that rbd-mirror does not
-//! copy correctly.
+//! Delays the removal of the snapshots that rbd-mirror still needs.
 
 use std::fmt::Display;
 use std::time::Duration;
 
 use lus_map::advice::printable;
 use lus_map::command;
-use lusd_ceph::{Chain, Errno, Image, OpenMode, SnapshotEntry, SnapshotKind};
-use lusd_safeguards::{MirrorWait, mark_for_resync, mirror_wait};
+use lusd_ceph::{Chain, Errno, Image, OpenMode, SnapshotEntry};
+use lusd_safeguards::{MirrorWait, mirror_wait};
 use tokio::time::{Instant, sleep};
 
 use super::disk::Disk;
@@ -28,10 +27,10 @@ impl Disk {
         self.with(OpenMode::ReadOnly, async |image| Ok(mirror_wait(image, &self.pool, &ids).await?)).await
     }
 
-    /// Fails with EBUSY if `snapshots` must stay for a resync, or for an rbd-mirror that is not running. Changes nothing.
+    /// Fails with EBUSY if `snapshots` must stay for an rbd-mirror that is not running. Changes nothing.
     pub(super) async fn check_mirror_runs(&self, snapshots: &[SnapshotEntry]) -> Result<()> {
         match self.mirror_wait(snapshots).await? {
-            Some(wait) if wait.is_long() => Err(self.needed_by_mirror(wait)),
+            Some(wait @ MirrorWait::Peer) => Err(self.needed_by_mirror(wait)),
             _ => Ok(()),
         }
     }
@@ -41,7 +40,7 @@ impl Disk {
     pub(super) async fn until_mirrored(&self, snapshots: &[SnapshotEntry]) -> Result<bool> {
         let (deadline, mut has_waited) = (Instant::now() + TRANSFER_TIMEOUT, false);
         while let Some(wait) = self.mirror_wait(snapshots).await? {
-            if wait.is_long() || Instant::now() >= deadline {
+            if wait == MirrorWait::Peer || Instant::now() >= deadline {
                 return Err(self.needed_by_mirror(wait));
             }
             if !std::mem::replace(&mut has_waited, true) {
@@ -63,12 +62,9 @@ impl Disk {
         Ok(has_waited)
     }
 
-    /// Warns if the forced removal of `snapshots` can corrupt the copy.
-    pub(super) async fn warn_of_removal(&self, session: &Session, snapshots: &[SnapshotEntry]) -> Result<()> {
-        if self.mirror_wait(snapshots).await?.is_some() {
-            warn_of_resync(session, self, "this removal", true).await;
-        }
-        Ok(())
+    /// Whether the removal of `snapshots` could corrupt the copy now.
+    pub(super) async fn mirror_needs(&self, snapshots: &[SnapshotEntry]) -> Result<bool> {
+        Ok(self.mirror_wait(snapshots).await?.is_some())
     }
 
     /// The refusal to remove a snapshot.
@@ -76,17 +72,9 @@ impl Disk {
         let (spec, status) = (&self.spec, command!("rbd mirror image status {}", self.spec));
         let why = format!(
             "removing a snapshot of {spec} now could corrupt the disk's copy: {why}; see: {status}; repeat the command \
-             later, or pass --yes-i-really-mean-it and resync the copy"
+             later, or pass --yes-i-really-mean-it to replace the copy with a new one"
         );
         Failure::new(Errno::EBUSY, why)
-    }
-
-    /// Makes health ask for a resync, if snapshot-based mirroring has a peer. Call this before `change`.
-    pub(super) async fn mark_for_resync(&self, change: &str) -> Result<()> {
-        if self.pool.snapshot_entries(&self.image_id).await?.iter().any(|it| !it.mirror_peers.is_empty()) {
-            mark_for_resync(&self.pool, &self.image_id, change).await?;
-        }
-        Ok(())
     }
 }
 
@@ -110,47 +98,4 @@ pub(super) async fn check_may_detach(session: &Session, chain: &Chain) -> Result
         printable(&name)
     );
     Err(Failure::new(Errno::EBUSY, why))
-}
-
-/// Warns if the disk has a copy at another site, which `change` can leave with wrong data.
-pub(super) async fn warn_of_resync(session: &Session, disk: &Disk, change: &str, is_confirmed: bool) {
-    // A confirmed command runs again once it has claimed the disk.
-    if is_confirmed && session.claimed().is_err() {
-        return;
-    }
-    let condition = match has_mirror_snapshots(disk).await {
-        Ok(false) => return,
-        Ok(true) => format!("{} is mirrored", disk.spec),
-        Err(error) => format!("{} may be mirrored ({error})", disk.spec),
-    };
-    print_stderr(format_args!(
-        "{condition}, and {change} can leave wrong data in its copy; {}",
-        snapshot_resync_advice(disk)
-    ));
-}
-
-async fn has_mirror_snapshots(disk: &Disk) -> lusd_ceph::Result<bool> {
-    let snapshots = disk.pool.snapshot_entries(&disk.image_id).await?;
-    Ok(snapshots.iter().any(|snapshot| snapshot.kind == SnapshotKind::Mirror))
-}
-
-/// How to repair the copy of a mirrored disk, with journal-based or snapshot-based mirroring.
-pub(super) async fn resync_advice(disk: &Disk) -> String {
-    match has_mirror_snapshots(disk).await {
-        Ok(false) => format!("run there: {}", resync_command(disk)),
-        Ok(true) | Err(_) => snapshot_resync_advice(disk),
-    }
-}
-
-/// A resync starts from the last mirror snapshot that the other site has, so that must be newer than the change.
-fn snapshot_resync_advice(disk: &Disk) -> String {
-    format!(
-        "afterwards, take a mirror snapshot and wait until it is copied and removed snapshots are trimmed \
-         (see doc/site.md), then run at the other site: {}",
-        resync_command(disk)
-    )
-}
-
-fn resync_command(disk: &Disk) -> impl Display {
-    command!("rbd mirror image resync {}", disk.spec)
 }

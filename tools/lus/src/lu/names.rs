@@ -166,6 +166,7 @@ impl LuCommand {
             | Self::Clone { .. }
             | Self::Resize { .. }
             | Self::Flatten { .. }
+            | Self::Resync { .. }
             | Self::Migrate { .. }
             | Self::Rename { .. }
             | Self::Snap(SnapCommand::Rm { .. } | SnapCommand::Purge { .. } | SnapCommand::Rollback { .. }) => {
@@ -204,7 +205,8 @@ impl LuCommand {
             | Self::Access { lu, .. }
             | Self::Limit { lu, .. }
             | Self::DetectZeroes { lu, .. }
-            | Self::Flatten { lu }
+            | Self::Flatten { lu, .. }
+            | Self::Resync { lu, .. }
             | Self::Rename { lu, .. }
             | Self::ForgetNames { lu }
             | Self::Restore { lu }

@@ -75,6 +75,8 @@ pub(super) enum Work<'a> {
     Command(&'a LuCommand),
     /// A REST API request to remove an LU. Fails if the LU is mapped to a LUN.
     RemoveUnmapped(&'a LuName),
+    /// The start of a new copy at another site, which follows a command's change.
+    StartCopy(&'a LuName),
 }
 
 impl Work<'_> {
@@ -82,6 +84,7 @@ impl Work<'_> {
         match self {
             Self::Command(command) => Box::pin(command.execute(session)).await,
             Self::RemoveUnmapped(name) => Box::pin(super::rm::remove_if_unmapped(session, name)).await,
+            Self::StartCopy(name) => Box::pin(super::resync::start(session, name)).await,
         }
     }
 }

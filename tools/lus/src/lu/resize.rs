@@ -8,8 +8,8 @@ use lusd_ceph::{Errno, OpenMode};
 
 use super::disk::{Disk, no_such_lu};
 use super::flatten::reload_object_map;
-use super::mirror::warn_of_resync;
 use super::progress::progress;
+use super::resync::Cause;
 use crate::cli::error::{Failure, Kind, Result};
 use crate::cli::output::Reply;
 use crate::cli::size::{NewSize, Size};
@@ -86,7 +86,7 @@ async fn resize_rbd(session: &Session, lu: &Lu, wanted: NewSize, really: bool) -
         return Ok(Reply::done(format!("logical unit '{name}' already has a size of {size}")));
     }
     if size < is {
-        warn_of_resync(session, &disk, "a shrink", really).await;
+        disk.check_copy(session, Cause::Shrink, really).await?;
     }
     confirm_shrink(&name, is, size, really)?;
     let header = disk.chain().await?.header;
@@ -102,7 +102,7 @@ async fn resize_rbd(session: &Session, lu: &Lu, wanted: NewSize, really: bool) -
         disk.pool.require_room().await?;
     } else {
         reload_object_map(session, &disk, &header).await?;
-        disk.mark_for_resync("a shrink").await?;
+        disk.drop_copy(session, Cause::Shrink).await?;
     }
     let resized = disk.with(OpenMode::ReadWrite, async |image| {
         Ok(image.resize_with(size.0, shrinks, progress("Resizing image")).await)

@@ -16,9 +16,9 @@ use tokio::sync::Mutex;
 use super::disk::Disk;
 use super::free_space::{self, Demand};
 use super::group::snap::{all_sets, find_group, find_set, member_disks, member_names, require_claimed};
-use super::mirror::warn_of_resync;
 use super::progress::progress;
 use super::release;
+use super::resync::Cause;
 use crate::cli::error::{Failure, Result};
 use crate::cli::output::{Reply, first_few, print_stderr};
 use crate::cli::signal::exit_on_signal;
@@ -38,7 +38,7 @@ pub(super) async fn single(session: &Session, name: &LuName, snapshot: &str, rea
     let disk = Disk::find(session, name).await?;
     let found = find_snapshot(&disk, snapshot).await?;
     let hosts = logged_in_hosts(session, &disk.map, &[disk.lu.id]).await?;
-    warn_of_resync(session, &disk, "a rollback", really).await;
+    disk.check_copy(session, Cause::Rollback, really).await?;
     if !really {
         return Err(confirmation_required(
             &name.to_string(),
@@ -48,6 +48,7 @@ pub(super) async fn single(session: &Session, name: &LuName, snapshot: &str, rea
     }
     preflight(session, &disk).await?;
     require_room(session, std::slice::from_ref(&disk), snapshot).await?;
+    disk.drop_copy(session, Cause::Rollback).await?;
     let again = command!("lus lu snap rollback {} {} --yes-i-really-mean-it", name, snapshot);
     let stays = |errno, why: &str| {
         Failure::new(
@@ -104,7 +105,7 @@ pub(super) async fn group(
     let (disks, image_snapshot) = (member_disks(session, &set).await?, set.image_snapshot());
     let hosts = logged_in_hosts(session, &map, &set.members).await?;
     for disk in &disks {
-        warn_of_resync(session, disk, "a rollback", really).await;
+        disk.check_copy(session, Cause::Rollback, really).await?;
     }
     if !really {
         return Err(confirmation_required(
@@ -123,6 +124,9 @@ pub(super) async fn group(
         require_room(session, together, &image_snapshot).await?;
     }
     require_claimed(session, &map, &group)?;
+    for disk in &disks {
+        disk.drop_copy(session, Cause::Rollback).await?;
+    }
     let again = command!("lus lu group snap rollback {} {} --yes-i-really-mean-it", name, snapshot);
     let stays = |errno, why: &str| {
         Failure::new(
@@ -265,7 +269,6 @@ async fn mark(image: &Image, snapshot: &str) -> Result<()> {
 /// shows whether that happened to an `rbd snap rollback`, so the object map is always rebuilt first. The rebuild exposes
 /// the stale objects, so the mark must already keep daemons from serving the image.
 async fn roll_back(disk: &Disk, image: &Image, snapshot: &str) -> Result<()> {
-    disk.mark_for_resync("a rollback").await?;
     image.rebuild_object_map(progress("Rebuilding the object map")).await?;
     image.roll_back(snapshot, progress("Rolling back to snapshot")).await?;
     // librbd has copied the snapshot's object map, even an invalid one, and now trusts it.

@@ -12,6 +12,7 @@ use lusd_ceph::{Errno, ImageSnapshot, MigrationState, OpenMode, SnapshotEntry};
 
 use super::disk::Disk;
 use super::hold::{self, HOLD_EXAMPLES, Tag};
+use super::resync::Cause;
 use super::{family, marks};
 use crate::cli::error::{Failure, Kind, Result};
 use crate::cli::fail_if_exists::{FailIfExists, creation};
@@ -49,7 +50,7 @@ const ROLLBACK_EXAMPLES: &str = "Examples:\
 /// The flag that removes a snapshot which rbd-mirror still needs.
 #[derive(Debug, Clone, Copy, Args)]
 pub(crate) struct IgnoreMirror {
-    /// Do not wait for rbd-mirror; the copy of a mirrored disk may then need a resync
+    /// Do not wait for rbd-mirror; if it needs the snapshot, replace the copy of the mirrored disk with a new one
     #[arg(long = "yes-i-really-mean-it")]
     pub(super) yes: bool,
 }
@@ -316,7 +317,9 @@ impl Disk {
         }
         session.claimed()?;
         if force {
-            self.warn_of_removal(session, &entries).await?;
+            if self.mirror_needs(&entries).await? {
+                self.drop_copy(session, Cause::Removal).await?;
+            }
         } else if self.until_mirrored(&entries).await? {
             // A snapshot may have gained a hold or a clone during the wait, or be gone, as rbd-mirror's sync point is.
             let current = self.pool.snapshot_entries(&self.image_id).await?;

@@ -25,8 +25,8 @@ remove their multipath maps or delete their devices, and log out, and NVMe hosts
 Each disk is served from the image with the same name in this cluster, \
 unless its mirror ID shows that it is another image than in the backup. That ID also finds a renamed image.
 
-The command shows the time of each mirrored disk's data. It asks for a confirmation if rbd has evidently promoted an image by \
-force, because such an image may contain half of a transfer; use lus map promote instead. If it cannot tell, health warns. The \
+The command shows the time of each mirrored disk's data. It asks for a confirmation if rbd has promoted an image, unless \
+its snapshots show that this was safe. Such an image may contain half of a transfer; use lus map promote instead. The \
 disks start without reservations, and their schedules take over the snapshots of the other site.";
 
 /// After a restore on another cluster, `lus map enable` stores each LU's new RBD image id. This is the number of LUs
@@ -51,15 +51,13 @@ impl EnableArgs {
         let candidates = Vec::from_iter(images.found.iter().map(Candidate::from));
         let (disks, unreadable) = copies::inspect(session, &candidates).await;
         Failure::all(unreadable, "")?;
-        let mut forced = Vec::new();
-        for disk in &disks {
-            forced.extend(disk.image.was_forced_by_other_tool().await?.then_some(&disk.name));
-        }
+        let forced =
+            Vec::from_iter(disks.iter().filter(|disk| disk.image.is_unverified()).map(|disk| &disk.name));
         let doubt = (!forced.is_empty()).then(|| {
             let unverified = Vec::from_iter(forced.iter().map(ToString::to_string)).join(", ");
             format!(
                 "these images were not promoted by a completed lus map promote, so they may mix the data of two \
-                 points in time: {unverified}; that is the case if a forced promotion was interrupted and repeated, so \
+                 points in time: {unverified}; if their promotion was forced, \
                  check their data before you rely on it"
             )
         });
@@ -77,8 +75,8 @@ impl EnableArgs {
         }
         let mut notes = arrival::prepare(session, &map, &images.found).await?;
         for disk in &disks {
-            disk.image.accept(forced.contains(&&disk.name)).await?;
-            notes.extend(warning(disk).filter(|_| !forced.contains(&&disk.name)));
+            disk.image.accept(disk.image.is_unverified()).await?;
+            notes.extend(warning(disk));
         }
         leftover_locks::extend_fences_of_daemons(session, &map).await?;
         let locked = foreign_locks(session, &map, &images).await?;
@@ -112,13 +110,8 @@ impl EnableArgs {
 /// Describes the doubt about a disk that is served without a confirmation.
 fn warning(disk: &MirroredDisk) -> Option<String> {
     let name = &disk.name;
-    let defect = disk.image.defect().map(|why| {
+    disk.image.defect().map(|why| {
         format!("{name} may have wrong data, because {why}; save the other site's image before you resync or delete it")
-    });
-    defect.or_else(|| {
-        disk.image.is_unverified().then(|| {
-            format!("{name} was promoted without lus map promote; if that was forced, check its data before you rely on it")
-        })
     })
 }
 

@@ -3,7 +3,7 @@
 //! Each disk has its own transfers, so after the loss of a site the members have data from different moments. The catalog of
 //! group snapshots stays at the lost site, so only the names of the members' snapshots show which ones belong together. A failed
 //! attempt whose snapshots were mirrored before their removal lacks the record of an owner. So do the snapshots of
-//! daemons before 0.10, and of journaled images.
+//! daemons before 0.10, and of journaled images, so none of these is offered.
 
 use std::fmt;
 
@@ -24,10 +24,6 @@ pub(super) struct RecoveryPoint {
     name: String,
     /// The group snapshot, or `None` if the members have none in common.
     snapshot: Option<String>,
-    /// Whether every member has recorded that the snapshot is from one moment.
-    confirmed: bool,
-    /// The members' name of a newer snapshot that all have, but that not all have recorded.
-    newer_unconfirmed: Option<String>,
     /// Only a scheduled snapshot has its time in its name.
     time: Option<Timestamp>,
     /// The command for each member.
@@ -41,19 +37,9 @@ impl fmt::Display for RecoveryPoint {
             return f.write_str(", and no group snapshot is known to be complete on all of them");
         };
         let time = self.time.map(|time| format!(" of {time}")).unwrap_or_default();
-        let (kind, doubt) = match self.confirmed {
-            true => (" confirmed", ""),
-            false => (
-                "",
-                "; it is from one moment unless its creation failed, which only the other site has recorded",
-            ),
-        };
-        if let Some(newer) = &self.newer_unconfirmed {
-            write!(f, "; all have the snapshot '{}', but its creation may have failed", printable(newer))?;
-        }
         write!(
             f,
-            "; the newest{kind} snapshot that all have is '{}'{time}{doubt}; to return to it and discard all later writes, \
+            "; the newest confirmed snapshot that all have is '{}'{time}; to return to it and discard all later writes, \
              after lus map enable and before the hosts connect, run: {}",
             printable(snapshot),
             self.rollback.join(" && ")
@@ -80,13 +66,11 @@ fn recovery_point(map: &LusMap, group: &DiskGroup, disks: &[MirroredDisk]) -> Op
     }
     let snapshots = Vec::from_iter(members.iter().map(|disk| {
         Vec::from_iter(
-            disk.iter().flat_map(|disk| disk.image.sound_snapshots()).map(|entry| entry.name.as_str()),
+            disk.iter().flat_map(|disk| disk.image.confirmed_snapshots()).map(|entry| entry.name.as_str()),
         )
     }));
     let name = group.name.to_string();
-    let is_confirmed =
-        |snapshot: &str| members.iter().flatten().all(|disk| disk.image.has_confirmed(snapshot));
-    let common = newest_common(&name, &snapshots, is_confirmed);
+    let common = newest_common(&name, &snapshots);
     let rollback = common.iter().flat_map(|(image_snapshot, _)| {
         let command = move |id| {
             command!("lus lu snap rollback {} {} --yes-i-really-mean-it", map.lu_name(id), image_snapshot)
@@ -95,10 +79,6 @@ fn recovery_point(map: &LusMap, group: &DiskGroup, disks: &[MirroredDisk]) -> Op
     });
     Some(RecoveryPoint {
         rollback: rollback.collect(),
-        confirmed: common.is_some_and(|(image_snapshot, _)| is_confirmed(image_snapshot)),
-        newer_unconfirmed: common
-            .and_then(|(chosen, _)| newer_unconfirmed(&name, &snapshots, chosen))
-            .map(str::to_owned),
         snapshot: common.map(|(_, snapshot)| snapshot.to_owned()),
         time: common
             .and_then(|(_, name)| Timestamp::from_compact(name.strip_prefix("auto-")?.rsplit_once('-')?.1)),
@@ -106,31 +86,11 @@ fn recovery_point(map: &LusMap, group: &DiskGroup, disks: &[MirroredDisk]) -> Op
     })
 }
 
-/// Returns the newest common snapshot if it is newer than `chosen`. After a downgrade, `chosen` can be far older.
-fn newer_unconfirmed<'a>(group: &str, snapshots: &[Vec<&'a str>], chosen: &str) -> Option<&'a str> {
-    let (newest, _) = newest_common(group, snapshots, |_| false)?;
-    let first = snapshots.first()?;
-    let position = |name: &str| first.iter().position(|it| *it == name);
-    (position(newest) > position(chosen)).then_some(newest)
-}
-
 /// Returns the name of the members' snapshots, and that of their group snapshot. Each list is sorted oldest first.
-/// A confirmed snapshot takes precedence over newer ones.
-fn newest_common<'a>(
-    group: &str,
-    snapshots: &[Vec<&'a str>],
-    is_confirmed: impl Fn(&str) -> bool,
-) -> Option<(&'a str, &'a str)> {
+fn newest_common<'a>(group: &str, snapshots: &[Vec<&'a str>]) -> Option<(&'a str, &'a str)> {
     let (first, others) = snapshots.split_first()?;
-    let common = first.iter().rev().filter(|name| others.iter().all(|names| names.contains(name)));
-    let mut common = common.filter_map(|name| Some((*name, group_snapshot(group, name)?)));
-    common.clone().find(|(name, _)| is_confirmed(name)).or_else(|| {
-        common.find(|(name, snapshot)| {
-            // At most one of the attempts with one name has succeeded, and nothing here shows which.
-            let is_rival = |other: &&str| other != name && group_snapshot(group, other) == Some(*snapshot);
-            !snapshots.iter().flatten().any(is_rival)
-        })
-    })
+    let mut common = first.iter().rev().filter(|name| others.iter().all(|names| names.contains(name)));
+    common.find_map(|name| Some((*name, group_snapshot(group, name)?)))
 }
 
 /// Returns the name of the group snapshot to which a member's snapshot belongs.
@@ -141,19 +101,7 @@ fn group_snapshot<'a>(group: &str, name: &'a str) -> Option<&'a str> {
 
 #[cfg(test)]
 mod tests {
-    fn newest_common<'a>(group: &str, snapshots: &[Vec<&'a str>]) -> Option<(&'a str, &'a str)> {
-        super::newest_common(group, snapshots, |_| false)
-    }
-
-    #[test]
-    fn newer_attempt_that_is_not_confirmed_does_not_count() {
-        let (old, failed) = ("db.old.00000000002a", "db.new.00000000002b");
-        let both = [vec![old, failed], vec![old, failed]];
-        assert_eq!(super::newest_common("db", &both, |name| name == old), Some((old, "old")));
-        assert_eq!(super::newest_common("db", &both, |_| true), Some((failed, "new")));
-        assert_eq!(super::newer_unconfirmed("db", &both, old), Some(failed));
-        assert_eq!(super::newer_unconfirmed("db", &both, failed), None);
-    }
+    use super::*;
 
     #[test]
     fn only_a_snapshot_of_the_group_that_every_member_has_counts() {
@@ -162,13 +110,5 @@ mod tests {
         assert_eq!(newest_common("db", &[ahead.clone(), ahead.clone()]), Some((new, "new")));
         assert_eq!(newest_common("db", &[ahead.clone(), ahead[..3].to_vec()]), Some((old, "v1.2")));
         assert_eq!(newest_common("db", &[ahead, Vec::new()]), None);
-    }
-
-    #[test]
-    fn attempt_that_was_repeated_under_its_name_does_not_count() {
-        let (old, failed, again) = ("db.old.00000000002a", "db.new.00000000002b", "db.new.00000000002c");
-        let (behind, ahead) = (vec![old, failed], vec![old, failed, again]);
-        assert_eq!(newest_common("db", &[behind, ahead.clone()]), Some((old, "old")));
-        assert_eq!(newest_common("db", &[ahead.clone(), ahead]), Some((old, "old")));
     }
 }

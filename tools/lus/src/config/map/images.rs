@@ -75,7 +75,8 @@ pub(super) async fn resolve_selected(
     let (mut images, mut local) = (Images::default(), mirror_ids::LocalIds::default());
     let recorded = mirror_ids::load(session, map).await?;
     for (lu, spec) in named(map).filter(|(lu, _)| is_selected(lu)) {
-        let wanted = recorded.get(&lu.id.to_string());
+        let wanted = mirror_ids::of_disk(&recorded, &lu.id);
+        let wanted = (!wanted.is_empty()).then_some(&wanted[..]);
         let found = async {
             let pool = image::pool(&session.cluster, spec).await?;
             let mut name = spec.clone();

@@ -1,13 +1,16 @@
 //! Recognizes a backup's images on another cluster by their global mirror IDs. An image's name is no proof: another image
 //! may have taken it since the backup, and would get the disk's WWN.
+//!
+//! An image gets a new ID when its copy is replaced. The backup can be older or newer than the copy, so both list the former IDs.
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
 use lus_map::backup::MirrorIds;
-use lus_map::{Backend, ImageSpec, LusMap};
+use lus_map::{Backend, ImageSpec, LuId, LusMap};
 use lusd_ceph::{Errno, ImageLocation, Pool, WriteOp};
+use lusd_safeguards::former_mirror_ids;
 use tokio::time::timeout;
 
 use crate::cli::error::{Failure, Result};
@@ -28,11 +31,12 @@ pub(super) async fn collect(session: &Session, map: &LusMap) -> Result<MirrorIds
     let (mut ids, mut pools) = (MirrorIds::new(), HashMap::new());
     for lu in Vec::from_iter(map.lus()) {
         let Backend::Rbd { image: spec, image_id } = &lu.backend else { continue };
-        let mirrored = match pools.entry((spec.pool(), spec.namespace())) {
+        let (mirrored, pool) = match pools.entry((spec.pool(), spec.namespace())) {
             Entry::Occupied(entry) => entry.into_mut(),
             Entry::Vacant(entry) => {
                 let read = async {
-                    Ok::<_, Failure>(image::pool_of(&session.cluster, lu, spec).await?.mirror_ids().await?)
+                    let pool = image::pool_of(&session.cluster, lu, spec).await?;
+                    Ok::<_, Failure>((pool.mirror_ids().await?, Some(pool)))
                 };
                 entry.insert(timeout(POOL_TIMEOUT, read).await.ok().and_then(Result::ok).unwrap_or_else(
                     || {
@@ -40,14 +44,32 @@ pub(super) async fn collect(session: &Session, map: &LusMap) -> Result<MirrorIds
                             "pool {} cannot be read, so another site would identify its images only by name",
                             spec.pool()
                         ));
-                        BTreeMap::new()
+                        (BTreeMap::new(), None)
                     },
                 ))
             }
         };
-        ids.extend(mirrored.get(image_id).map(|global| (lu.id.to_string(), global.clone())));
+        let Some(global) = mirrored.get(image_id) else { continue };
+        ids.insert(key(&lu.id, 0), global.clone());
+        let Some(readable) = pool else { continue };
+        match timeout(POOL_TIMEOUT, former_mirror_ids(readable, image_id, global)).await {
+            Ok(former) => {
+                ids.extend((1..).zip(former.unwrap_or_default()).map(|(age, id)| (key(&lu.id, age), id)))
+            }
+            Err(_) => *pool = None,
+        }
     }
     Ok(ids)
+}
+
+/// The key of a disk's present ID, or of its former ones, which earlier releases ignore.
+fn key(lu: &LuId, age: usize) -> String {
+    if age == 0 { lu.to_string() } else { format!("{lu}/{age}") }
+}
+
+/// The IDs that a backup has for a disk, newest first.
+pub(super) fn of_disk<'a>(ids: &'a MirrorIds, lu: &LuId) -> Vec<&'a String> {
+    (0..).map_while(|age| ids.get(&key(lu, age))).collect()
 }
 
 /// The prefix of the keys for one restored map. A restore by an older version leaves the previous keys behind.
@@ -77,28 +99,58 @@ pub(super) async fn load(session: &Session, map: &LusMap) -> Result<MirrorIds> {
 
 /// The IDs of this cluster's mirrored images, read once for each pool and namespace.
 #[derive(Default)]
-pub(super) struct LocalIds(HashMap<(i64, String), BTreeMap<String, String>>);
+pub(super) struct LocalIds {
+    present: HashMap<(i64, String), BTreeMap<String, String>>,
+    /// The former IDs of the images that were asked for, by their present one.
+    former: HashMap<String, Vec<String>>,
+}
 
 impl LocalIds {
     async fn of(&mut self, pool: &Pool) -> Result<&BTreeMap<String, String>> {
-        Ok(match self.0.entry((pool.id(), pool.namespace().to_owned())) {
+        Ok(match self.present.entry((pool.id(), pool.namespace().to_owned())) {
             Entry::Occupied(entry) => entry.into_mut(),
             Entry::Vacant(entry) => entry.insert(pool.mirror_ids().await?),
         })
     }
 
-    /// Whether the image is known not to be the one with the global ID `wanted`. An image has no such ID if it was
-    /// copied by other means, or if mirroring was disabled after its promotion.
-    pub(super) async fn is_other_image(&mut self, pool: &Pool, image_id: &str, wanted: &str) -> Result<bool> {
-        let ids = self.of(pool).await?;
-        Ok(ids.get(image_id).map_or_else(|| ids.values().any(|id| id == wanted), |id| id != wanted))
+    /// Whether a mirrored image had one of the IDs `wanted` before its copy was replaced.
+    async fn had(&mut self, pool: &Pool, image_id: &str, global: &str, wanted: &[&String]) -> Result<bool> {
+        let former = match self.former.entry(global.to_owned()) {
+            Entry::Occupied(entry) => entry.into_mut(),
+            Entry::Vacant(entry) => entry.insert(match former_mirror_ids(pool, image_id, global).await {
+                Err(error) if error.is_not_found() => Vec::new(),
+                former => former?,
+            }),
+        };
+        Ok(former.iter().any(|id| wanted.contains(&id)))
     }
 
-    /// The present name of the image with the global ID `wanted`.
-    pub(super) async fn name_of(&mut self, pool: &Pool, wanted: &str) -> Result<Option<ImageSpec>> {
-        let ids = self.of(pool).await?.iter().filter(|(_, id)| *id == wanted);
-        let ids = Vec::from_iter(ids.map(|(image_id, _)| image_id.clone()));
-        Ok(match pool.find_images(&ids).await?.pop() {
+    /// Whether the image is known not to be the one with the global IDs `wanted`. An image has no such ID if it was
+    /// copied by other means, or if mirroring was disabled after its promotion.
+    pub(super) async fn is_other_image(
+        &mut self,
+        pool: &Pool,
+        image_id: &str,
+        wanted: &[&String],
+    ) -> Result<bool> {
+        let ids = self.of(pool).await?;
+        match ids.get(image_id).cloned() {
+            None => Ok(ids.values().any(|id| wanted.contains(&id))),
+            Some(id) => Ok(!wanted.contains(&&id) && !self.had(pool, image_id, &id, wanted).await?),
+        }
+    }
+
+    /// The present name of the image with the global IDs `wanted`.
+    pub(super) async fn name_of(&mut self, pool: &Pool, wanted: &[&String]) -> Result<Option<ImageSpec>> {
+        let ids = self.of(pool).await?.clone();
+        let mut found = ids.iter().find(|(_, id)| wanted.contains(id)).map(|(image_id, _)| image_id);
+        for (image_id, id) in &ids {
+            if found.is_none() && self.had(pool, image_id, id, wanted).await? {
+                found = Some(image_id);
+            }
+        }
+        let Some(image_id) = found else { return Ok(None) };
+        Ok(match pool.find_images(std::slice::from_ref(image_id)).await?.pop() {
             Some(ImageLocation::Named(name)) => ImageSpec::new(pool.name(), pool.namespace(), &name).ok(),
             _ => None,
         })

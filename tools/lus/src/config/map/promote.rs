@@ -33,12 +33,12 @@ repeat the command, unlike rbd mirror pool promote --force.
 Without names, the command also lists the other mirrored images of the disks' pools, which do not affect the exit code. Until \
 the map is enabled, it promotes those that the other site has demoted, and with --force those that LUS has served there, such as \
 a disk that is newer than the backup. To force any other image, or to confirm a risk for one, pass its name. For each disk \
-group, the command shows the newest snapshot that all members have, and the rollback to it.
+group, the command shows the newest snapshot that is complete on all members, and the rollback to it.
 
 The column DATA says what the disk contains after the promotion:
     complete             every write, because the other site has demoted its image
     consistent           the data of one moment
-    likely-consistent    the same, unless rbd-mirror was restarted during the last transfer
+    likely-consistent    the same, unless rbd-mirror was restarted during one of the last two transfers
     mixed                the data of two moments, because no earlier state exists, or a copy that health has called wrong
     outdated             this site's own old data, because no transfer was completed after its demotion
     none                 nothing usable, because the first copy or a resync has not ended
@@ -279,7 +279,7 @@ async fn promote(disk: MirroredDisk, force: bool, is_confirmed: bool, is_recover
         CopyState::Copy { data, .. } if !is_confirmed && (!data.is_certain() || image.defect().is_some()) => {
             let doubt = match data {
                 DataState::Likely(_) => {
-                    "the disk is consistent only if rbd-mirror was not restarted during its last transfer"
+                    "the disk is consistent only if rbd-mirror was not restarted during its last two transfers"
                 }
                 DataState::Mixed => {
                     "the site was lost in the transfer after a full copy, and the disk mixes two points in time"

@@ -21,7 +21,7 @@ use crate::cluster::session::Session;
 use crate::lu::disk::Disk;
 use crate::lu::hold::{HOLD_EXAMPLES, Tag};
 use crate::lu::snap::{IgnoreMirror, SnapCommand};
-use crate::lu::{LuCommand, rollback};
+use crate::lu::{LuCommand, resync, rollback};
 
 /// How long a failed attempt waits for the members' owners to remove its snapshots. A failover takes a few seconds.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(30);
@@ -133,16 +133,8 @@ impl GroupSnapCommand {
                 let (map, _) = find_group(session, group).await?;
                 Ok(list(&map, &all_sets(session, group).await?))
             }
-            Self::Rm { group, snapshot, force } => {
-                match remove(session, group, Some(snapshot), *force).await? {
-                    0 => Err(no_such_snapshot(group, snapshot)),
-                    _ => Ok(Reply::done(format!("snapshot '{group}@{snapshot}' removed"))),
-                }
-            }
-            Self::Purge { group, force } => {
-                let removed = count(remove(session, group, None, *force).await?, "snapshot");
-                Ok(Reply::done(format!("{removed} of disk group '{group}' removed")))
-            }
+            Self::Rm { group, snapshot, force } => remove(session, group, Some(snapshot), *force).await,
+            Self::Purge { group, force } => remove(session, group, None, *force).await,
             Self::Hold { group, snapshot, tag } => tag.hold_group(session, group, snapshot).await,
             Self::Release { group, snapshot, tag } => tag.release_group(session, group, snapshot).await,
             Self::Rollback { group, snapshot, really } => {
@@ -291,17 +283,34 @@ async fn full_pool(session: &Session, group: &DiskGroup) -> Option<lusd_ceph::Er
 }
 
 /// Removes the group's snapshots with this name, or all of them, including those whose removal was interrupted. Needs
-/// no daemon. Returns their number.
+/// no daemon.
 async fn remove(
     session: &Session,
     name: &GroupName,
     wanted: Option<&str>,
     force: IgnoreMirror,
-) -> Result<usize> {
+) -> Result<Reply> {
     let (map, group) = find_group(session, name).await?;
     disk_group::check_no_rollback(&group)?;
     let mut sets = all_sets(session, name).await?;
     sets.retain(|set| set.state != SetState::Creating && wanted.is_none_or(|wanted| set.name == wanted));
+    let reply = match wanted {
+        Some(snapshot) if sets.is_empty() => return Err(no_such_snapshot(name, snapshot)),
+        Some(snapshot) => Reply::done(format!("snapshot '{name}@{snapshot}' removed")),
+        None => Reply::done(format!("{} of disk group '{name}' removed", count(sets.len(), "snapshot"))),
+    };
+    // Each disk gets one new copy, however many of its snapshots rbd-mirror needs.
+    let lus = BTreeSet::from_iter(sets.iter().flat_map(|set| &set.members).copied().filter(|_| force.yes));
+    let done = remove_sets(session, &map, sets, force).await.map(|()| reply);
+    resync::start_copies(session, &Vec::from_iter(lus), done).await
+}
+
+async fn remove_sets(
+    session: &Session,
+    map: &LusMap,
+    mut sets: Vec<SnapshotSet>,
+    force: IgnoreMirror,
+) -> Result<()> {
     let members = |set: &SnapshotSet| set.members.iter().filter_map(|id| map.lu(id)).collect::<Vec<_>>();
     for set in &sets {
         for lu in members(set) {
@@ -330,21 +339,21 @@ async fn remove(
         if sets.len() > 1 {
             print_stderr(format_args!("removing snapshot {} of {}: {}", number + 1, sets.len(), set.name));
         }
-        catalog.retire(&map, set).await.map_err(|error| match error {
+        catalog.retire(map, set).await.map_err(|error| match error {
             SnapshotError::Store(error) => error.into(),
             error => Failure::new(Errno::EBUSY, error.to_string()),
         })?;
         for lu in members(set) {
             let remove =
                 LuCommand::Snap(SnapCommand::Rm { lu: lu.name(), snapshot: set.image_snapshot(), force });
-            match Box::pin(remove.run(session)).await {
+            match Box::pin(remove.run_as_step(session)).await {
                 Err(failure) if failure.errno != Errno::ENOENT => return Err(failure),
                 _ => {}
             }
         }
         catalog.forget(set).await?;
     }
-    Ok(sets.len())
+    Ok(())
 }
 
 const COLUMNS: [Column; 5] = [
