@@ -10,12 +10,13 @@ import unittest
 
 import benchmark_chart
 import check_table
+import demo
 import links
 import prose
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 # The parts of the manual that stand next to their code.
-CODE_PAGES = (*ROOT.glob("lus*/**/README.md"), *ROOT.glob("tools/**/README.md"), ROOT / "qa/bench/README.md", ROOT / "qa/CONFORMANCE.md")
+CODE_PAGES = (*ROOT.glob("lus*/**/README.md"), *ROOT.glob("tools/**/README.md"), ROOT / "qa/bench/README.md")
 
 
 class LinksTest(unittest.TestCase):
@@ -43,7 +44,7 @@ class LinksTest(unittest.TestCase):
                 return bool(texts or stems)
             return item in stems or any(kind in text for text in texts for kind in (f"fn {item}(", f"static {item}:", f"mod {item};"))
 
-        pages = ("lusd/scsi/README.md", "lusd/tests/data_path/initiators/README.md", "qa/CONFORMANCE.md")
+        pages = ("lusd/scsi/README.md", "lusd/tests/data_path/initiators/README.md", "doc/internals/conformance.md")
         cited = {name for page in pages for name in re.findall(r"`(?:\w+::)*(\w+)::(\w+|\*)`", (ROOT / page).read_text())}
         self.assertGreater(len(cited), 30)
         self.assertFalse(exists("esxi", "no_such_test"))
@@ -126,6 +127,30 @@ class ReadmeTest(unittest.TestCase):
         # The page's cluster has another ID, another leader and other figures.
         values = re.compile(r"[\da-f-]{36}|(?<=leader )\w+|[\d.]+(?: [KMG]iB)?")
         self.assertEqual(values.sub("N", shown), values.sub("N", printed))
+
+    def test_output_is_what_the_demo_prints(self):
+        shown = (ROOT / "README.md").read_text().partition("$ tools/vstart demo\n")[2].partition("```")[0]
+        steps = re.findall(r"(?m)^demo +(?!lus )(\S.*)", shown)
+        self.assertTrue(steps)
+        source = pathlib.Path(demo.__file__).read_text()
+        self.assertEqual([step for step in steps if f'"{step}"' not in source], [])
+        self.assertIn(f"target {demo.TARGET}    LUN 0    image {demo.LU}, {demo.LU_SIZE}, ext4", shown)
+
+
+class IscsidSettingsTest(unittest.TestCase):
+    def settings(self, page):
+        return re.findall(r"(?m)^ *((?:node|discovery)\.[\w.\[\]]+ *=.*)", page.read_text())
+
+    def test_no_setting_ends_in_a_comment(self):
+        # open-iscsi takes the rest of the line as the value.
+        pages = (*ROOT.glob("doc/**/*.md"), ROOT / "doc/hosts/iscsid-lus.conf")
+        self.assertEqual([line for page in pages for line in self.settings(page) if "#" in line], [])
+
+    def test_the_linux_guide_has_the_chap_settings_that_a_guest_tests(self):
+        # qa/checks/manual logs a guest in with the lines of the production guide.
+        tested = self.settings(ROOT / "doc/production.md")
+        self.assertTrue(tested)
+        self.assertEqual(self.settings(ROOT / "doc/hosts/linux.md")[: len(tested)], tested)
 
 
 class CheckTableTest(unittest.TestCase):

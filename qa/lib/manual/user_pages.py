@@ -34,7 +34,8 @@ class Place(enum.Enum):
 REFERENCES = ("doc/cli.md", "doc/performance.md")
 # How blocks begin that are a picture, a file, or what a command prints.
 NO_COMMANDS = (
-    *("/var/log/lus/*.log {", "OPTIONS=", "[lus]", "[mysqld]", "[Service]", "node.session.auth.", "HEALTH_OK ", "36024c550", "<disk "),
+    *("/var/log/lus/*.log {", "OPTIONS=", "[lus]", "[mysqld]", "[Service]", "HEALTH_OK ", "36024c550", "<disk "),
+    *("node.session.auth.", "discovery.sendtargets.auth."),
     *("lus_admin:", "lus_portal:", "scrape_configs:", "portals:", '{"changed":', "rule east_first {"),
 )
 
@@ -109,6 +110,7 @@ TYPED = {
     Place.CEPHADM: ("tools/container/build ", "podman save ", "cephadm --image ", "lus orch rm"),
     Place.RPM: ("tar -C / ",),
     Place.SOURCE: ("cargo install ",),
+    Place.MEASURE: ("for f in $(grep -lsx naa.WWN ",),
     Place.DASHBOARD: ('echo "https://dashboard:', "ceph dashboard ", "rm url"),
     Place.RECOVERY: ("lus map promote", "rbd mirror pool peer bootstrap import "),
     Place.CEPH_ISCSI: ("curl --user admin ", "systemctl disable --now rbd-target-api ", "systemctl enable --now tcmu-runner ", "lus lu takeover POOL/IMAGE "),
