@@ -115,6 +115,13 @@ class Faults:
             time.sleep(1)
         self._say(f"{len(wanted) - len(late)} of {len(wanted)} copies have caught up" + "".join(f", not {disk.name}" for disk in late))
 
+    def _await_mirroring(self) -> None:
+        """Without this, a busy machine would reach the cut before any disk has a copy."""
+        early = [disk for disk in self._disks if (disk.plan.actions[0].kind, disk.plan.actions[0].interval) == (Kind.ENABLE, 0)]
+        end = time.monotonic() + CATCH_UP_S
+        while not all(disk.newest for disk in early) and time.monotonic() < end and any(disk.running for disk in early):
+            time.sleep(0.5)
+
     def _end_cut(self) -> None:
         """The cut lasts until half of the disks with a copy have had three requests beyond librbd's limit."""
         for _ in range(EXTRA_INTERVALS):
@@ -148,6 +155,8 @@ class Faults:
             if interval in planned.kills:
                 self._soon("owner", functools.partial(self._kill_owner, planned.kills[interval]))
             self._interval()
+            if interval == 0:
+                self._await_mirroring()
         for subject in list(self._threads):
             self._join(subject)
 
@@ -174,6 +183,9 @@ class Faults:
         else:
             self._a.slow_link()
         self._interval()
+        if self._plan.is_restarted_at_loss and not self._is_cut:
+            self._restart_mirror(kill=False)
+            self._interval()
         self._run.next_interval()
         time.sleep(self._plan.loss_delay_s)
         self._run.raise_failure()

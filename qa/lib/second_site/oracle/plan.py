@@ -89,6 +89,8 @@ class SitePlan:
     kills: dict[int, int]
     is_cut_at_loss: bool
     loss_delay_s: float
+    # If the link is up then, rbd-mirror is restarted in one of its last transfers.
+    is_restarted_at_loss: bool
 
 
 def site(seed: int) -> SitePlan:
@@ -103,4 +105,5 @@ def site(seed: int) -> SitePlan:
         kills={interval: draw.randrange(2) for interval in draw.sample(range(1, INTERVALS), 2)},
         is_cut_at_loss=draw.random() < 0.25,
         loss_delay_s=draw.uniform(0.5, 4),
+        is_restarted_at_loss=draw.random() < 0.4,
     )
