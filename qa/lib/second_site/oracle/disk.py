@@ -107,7 +107,8 @@ class Disk:
                 self._run.note(self.name, f"mirror snapshot: {reply}")
                 self._run.count(f"mirror snapshot, {errno.errorcode[reply.error]}" if reply.error else "mirror snapshot")
                 self.newest = reply.newest or self.newest
-                self.overflows += reply.backlog >= FULL_BACKLOG
+                # The owner may already refuse the snapshot that would fill the backlog.
+                self.overflows += reply.backlog + bool(reply.error) >= FULL_BACKLOG
             self.requested = interval
 
     # The administrator
