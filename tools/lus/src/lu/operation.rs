@@ -263,7 +263,10 @@ impl Claim {
                 for dead in dead_records(session, lu, may_go).await? {
                     takeover::fence_command(session, &dead.by).await?;
                     // This precedes the new record, because the owner fences each recorded flatten when it reopens.
-                    if dead.kind() == Some(Operation::Flatten) {
+                    // The owner may also still run a shrink, which must not reach a new copy.
+                    let is_shrink =
+                        dead.kind() == Some(Operation::Shrink) && plan.operation == Operation::Resync;
+                    if dead.kind() == Some(Operation::Flatten) || is_shrink {
                         flatten::cancel_in_owner(session, &Disk::of_id(session, id).await?).await?;
                     }
                     replaces.push(dead.by);

@@ -258,6 +258,9 @@ async fn until_started(session: &Session, disk: &Disk) -> Result<Reply> {
 /// EAGAIN if a later attempt may succeed; EBUSY if the change is unfinished.
 pub(super) async fn start(session: &Session, name: &LuName) -> Result<Reply> {
     let disk = Disk::find(session, name).await?;
+    if image::is_non_primary(&disk.pool, &disk.image_id).await? {
+        return Err(image::non_primary_error(&disk.spec));
+    }
     let rollback = marks::unfinished_rollback(&disk.pool, &disk.spec, &disk.image_id).await?;
     if let Some(why) = rollback.or(disk.parent_obstacle(false).await?) {
         return Err(Failure::new(Errno::EBUSY, format!("the new copy of {name} cannot begin: {why}")));
