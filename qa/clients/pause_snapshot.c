@@ -1,4 +1,4 @@
-/* Preloaded into lus: pauses it before and after it takes a snapshot. Each time, it creates the file $PAUSE_FILE, and waits for its removal. */
+/* Preloaded into lus: pauses it before it takes a snapshot. It then creates the file $PAUSE_FILE, and waits for its removal. */
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <fcntl.h>
@@ -18,10 +18,7 @@ static void pause_here(void)
 int rbd_snap_create(rbd_image_t image, const char *name)
 {
 	typeof(rbd_snap_create) *real = dlsym(RTLD_NEXT, "rbd_snap_create");
-	int result;
 
 	pause_here();
-	result = real(image, name);
-	pause_here();
-	return result;
+	return real(image, name);
 }

@@ -50,6 +50,8 @@ class Cluster(qa.Cluster):
         more += ["--nodes"] if nodes else []
         more += ["--profile", profile] if profile else []
         more += ["--osd-size", osd_size] if osd_size else []
+        # The reads with which a check verifies data must not delay its removal of snapshots.
+        more += ["--option", "rbd_atime_update_interval=0"]
         more += [word for option in (*options, *os.environ.get("QA_OPTIONS", "").split()) for word in ("--option", option)]
         qa.run([VSTART, "up", "--dir", path, "--port-base", PRIVATE_PORT_BASE, "--osds", osds, "--lusds", lusds, "--no-build", *more], timeout=360 if nodes else 180)
         try:

@@ -307,8 +307,8 @@ codes! {
         "a schedule repeatedly fails to remove a snapshot that has expired and has no clones, or has long waited for a reader, a hold or rbd-mirror", "fix the cause \
          that lus health detail names: let the reader finish, repair mirroring to every site, remove the peer of a lost site, or release the hold. If no backup needs it, remove the snapshot with lus lu snap rm or lus lu group snap rm";
     SnapshotRefused "LUS_SNAPSHOT_REFUSED" Warn, "1 disk has refused a snapshot", "{} disks have refused snapshots",
-        "a snapshot failed because earlier writes did not complete within 30 seconds; if it was a mirror snapshot, the copy at the \
-         other site is falling behind", "raise or remove the image's rbd_qos_* limits, or repair the slow pool; the warning ends \
+        "the disk's owner has refused a snapshot that would have had wrong data, as behind slow writes or during an erase; if it was \
+         a mirror snapshot, the copy at the other site is falling behind", "fix the cause that lus health detail names; the warning ends \
          with the disk's next snapshot, or after a day";
     MirrorUnchecked "LUS_MIRROR_UNCHECKED" Warn, "1 disk's mirror cannot be checked", "{} disks' mirrors cannot be checked",
         "the image was promoted without lus map promote, and LUS cannot tell whether that has left half of a transfer in it",

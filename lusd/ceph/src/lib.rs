@@ -45,6 +45,7 @@ pub use maintenance::notification::Maintenance;
 pub use maintenance::owner_notes::{OwnerNote, OwnerNotes};
 pub use maintenance::preparations::Preparation;
 pub use maintenance::quiesce::SnapshotNotice;
+pub use maintenance::refusal::SnapshotRefusal;
 pub use rados::address::{ClientAddr, ParseAddrError};
 pub use rados::blocklist::{BlocklistEntry, PERMANENT_FENCE_MIN};
 pub use rados::cluster::Cluster;

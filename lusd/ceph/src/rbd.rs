@@ -20,4 +20,4 @@ pub(crate) mod readers;
 pub(crate) mod scheduler;
 pub(crate) mod snapshot;
 mod spare_threads;
-mod untrimmed;
+pub(crate) mod untrimmed;

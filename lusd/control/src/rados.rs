@@ -212,8 +212,8 @@ pub trait ImageSnapshots: Send + Sync + 'static {
         None
     }
 
-    /// Tells after each snapshot by any client whether this daemon has refused it.
-    fn refusals(&self) -> Option<tokio::sync::watch::Receiver<bool>>;
+    /// Tells after each snapshot by any client why this daemon has refused it.
+    fn refusals(&self) -> Option<tokio::sync::watch::Receiver<Option<lusd_ceph::SnapshotRefusal>>>;
 
     /// Asks the OSD whether this daemon still holds the exclusive lock.
     fn is_lock_owner(&self) -> Boxed<'_, Result<bool, Error>>;

@@ -269,13 +269,7 @@ impl Backend for RbdBackend {
             return Box::pin(std::future::ready(Err(Errno::ENOSPC)));
         }
         let image = self.open.image.clone();
-        Box::pin(async move {
-            let stored = match marker {
-                Some(_) => image.set_mark(Mark::Erase, marker).await,
-                None => image.end_erase().await,
-            };
-            stored.map_err(|error| error.errno())
-        })
+        Box::pin(async move { image.set_mark(Mark::Erase, marker).await.map_err(|error| error.errno()) })
     }
 }
 

@@ -10,7 +10,7 @@ from admin_model.disk_actions import is_unit
 from admin_model.model import GroupSnapshot, Snapshot, difference
 from admin_model.reader import Reader
 from admin_model.schedule_actions import OFTEN, await_snapshot, can_run
-from admin_model.world import World
+from admin_model.world import REALLY, World
 
 READERS_MAX = 2
 # The tags of the holds that belong to no backup job.
@@ -85,6 +85,8 @@ def _start(world: World, choices: Choices, hold: str | None) -> None:
     world.note(f"backup {world.step} starts: rbd export {snapshot.disk.name}@{snapshot}")
     reader = Reader(world.site, world.step, snapshot, hold)
     world.readers.append(reader)
+    if not hold:
+        world.past_readers = (REALLY,)
     retention.check(world)
     reader.is_late = snapshot.is_expired and not hold
 

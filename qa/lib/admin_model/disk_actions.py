@@ -161,7 +161,7 @@ def remove_snapshot(world: World, choices: Choices) -> None:
         time.sleep(max(0, world.rbd_may_remove_snapshots_at - time.monotonic()))
         done = world.on_image(disk, "rbd snap rm", f"{disk.name}@{found}")
     else:
-        done = world.on_image(disk, "lus lu snap rm", disk.name, found, must=not (is_part or world.is_in_use(found)))
+        done = world.on_image(disk, "lus lu snap rm", disk.name, found, *world.past_readers, must=not (is_part or world.is_in_use(found)))
     if done:
         record_removal(world, found)
 
@@ -171,7 +171,7 @@ def purge_snapshots(world: World, choices: Choices) -> None:
     disk = world.disk(choices, lambda disk: is_unit(disk) and disk.all_snapshots and not world.model.is_scheduled(disk))
     may_refuse = world.model.clones(disk) or any(world.is_in_use(it) or world.model.is_part(it) for it in disk.all_snapshots)
     # It may have parts of scheduled group snapshots.
-    if world.on_image(disk, "lus lu snap purge", disk.name, must=not (may_refuse or (disk.was_scheduled and world.has_used_groups))):
+    if world.on_image(disk, "lus lu snap purge", disk.name, *world.past_readers, must=not (may_refuse or (disk.was_scheduled and world.has_used_groups))):
         for snapshot in disk.all_snapshots:
             record_removal(world, snapshot)
 
@@ -269,7 +269,13 @@ def mirror(world: World, choices: Choices) -> None:
     if disk.mirrored:
         world.must("rbd mirror image disable", disk.name)
     else:
-        world.must("rbd mirror image enable", disk.name, "snapshot")
+
+        def enable() -> bool:
+            result = world.run("rbd mirror image enable", disk.name, "snapshot")
+            qa.require(result.ok or "resource busy" in result.output, f"mirroring was refused without a reason that the model knows: {result.output}")
+            return result.ok
+
+        qa.await_true("the OSDs have trimmed the disk's removed snapshots", enable, 120, pause=2)
     disk.mirrored = not disk.mirrored
 
 

@@ -97,7 +97,7 @@ def remove_group_snapshots(world: World, choices: Choices) -> None:
     else:
         words = ["lus lu group snap rm", world.group, doomed[0].name]
     parts = [part for whole in doomed for part in whole.parts]
-    if world.run(*words, must=not any(map(world.is_in_use, parts))).ok:
+    if world.run(words[0], *words[1:], *world.past_readers, must=not any(map(world.is_in_use, parts))).ok:
         qa.require(not any(model.clones(part.disk, part) for part in parts), "a group snapshot with clones was removed")
         model.group_snapshots = [it for it in model.group_snapshots if it not in doomed]
         for part in parts:

@@ -101,6 +101,8 @@ class World:
         self.has_used_groups = False
         self.exports: list[Export] = []
         self.readers: list[Reader] = []
+        # The options with which the removal of a snapshot does not wait for backups without a hold.
+        self.past_readers: tuple[str, ...] = ()
         # The disk of each WWN that this episode has seen, including disks that are gone.
         self.identities: dict[str, Disk] = {}
         # The schedules as they were before this step.

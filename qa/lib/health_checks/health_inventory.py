@@ -122,6 +122,8 @@ CAUSES = (
     Cause("LUS_SCHEDULE_RETENTION", "an expired snapshot is not mirrored yet", "qa/checks/second-copies", "schedule_waits"),
     Cause("LUS_MIRROR_UNCHECKED", "rbd has promoted the image", "qa/checks/site-loss", "add_unverified"),
     Cause("LUS_SNAPSHOT_REFUSED", "RBD's limits delay earlier writes", "qa/checks/second-copies", "snapshot_is_refused"),
+    Cause("LUS_SNAPSHOT_REFUSED", "a host is erasing the disk", OPERATIONS, "snapshot_of_an_erase"),
+    Cause("LUS_SNAPSHOT_REFUSED", "removed snapshots are not trimmed", "qa/checks/second-copies", "first_copy_is_early"),
     Cause("LUS_IMAGE_TWICE", "a promotion by force", "qa/checks/site", "come_back"),
     Cause("LUS_HOST_REFUSED", "a wrong secret", DISKS, "hosts_misconfigured"),
     Cause("LUS_HOST_REFUSED", "the host was not added", DISKS, "hosts_misconfigured"),

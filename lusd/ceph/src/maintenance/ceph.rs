@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::sync::mpsc;
 
 use super::preparations::Unsubmitted;
-use crate::{OwnerNote, Result};
+use crate::{OwnerNote, Result, SnapshotRefusal};
 
 /// The stored state of one image, as one RADOS client reaches it.
 pub(crate) trait Ceph: Clone + Send + Sync + 'static {
@@ -31,6 +31,13 @@ pub(crate) trait Ceph: Clone + Send + Sync + 'static {
     fn announce(&self) -> impl Future<Output = Result<()>> + Send;
     /// Sends one of librbd's notifications.
     fn notify(&self, message: Vec<u8>) -> impl Future<Output = Result<()>> + Send;
+
+    /// Returns the global ID of a watcher that does not acknowledge a notification in time.
+    fn silent_watcher(&self) -> impl Future<Output = Result<Option<u64>>> + Send;
+    /// Whether the header has the mark of an unfinished erase.
+    fn is_erasing(&self) -> impl Future<Output = Result<bool>> + Send;
+    /// Returns why a mirror snapshot would leave wrong data at another site.
+    fn mirror_refusal(&self) -> impl Future<Output = Result<Option<SnapshotRefusal>>> + Send;
 
     fn snapshot_sequence(&self) -> impl Future<Output = Result<u64>> + Send;
     fn snapshot_ids(&self) -> impl Future<Output = Result<Vec<u64>>> + Send;

@@ -114,7 +114,7 @@ impl<C: Ceph> HeaderWatch<C> {
             }
             None => {
                 self.rebuilds.begin_gap();
-                self.quiesces.abandon_all();
+                self.quiesces.note_lost_watch();
                 self.runtime.clone().spawn(self.renew());
             }
         }
@@ -130,6 +130,7 @@ impl<C: Ceph> HeaderWatch<C> {
                     self.handle_request(kind, id, notify);
                 }
             }
+            Notification::MirrorSnapshotRequest(id) => self.request_mirror_snapshot(id),
             Notification::ShortRequest(id) => {
                 self.repeat_completion(id);
             }
@@ -141,6 +142,7 @@ impl<C: Ceph> HeaderWatch<C> {
                 self.finish(notify, |watch| async move { watch.rebuilds.correct().await });
             }
             Notification::Complete { id, result } => {
+                self.quiesces.mirror_requests.end(id);
                 if is_own && result == 0 {
                     self.completions.note_success(id);
                 }
@@ -213,7 +215,7 @@ impl<C: Ceph> HeaderWatch<C> {
     }
 
     /// Sends the completion of a request again if that has succeeded already, and returns whether it has.
-    fn repeat_completion(&self, id: RequestId) -> bool {
+    pub(super) fn repeat_completion(&self, id: RequestId) -> bool {
         let has_succeeded = self.may_have_lock.load(Ordering::Acquire) && self.completions.note_request(id);
         if has_succeeded {
             let ceph = self.ceph.clone();

@@ -10,11 +10,11 @@ use lusd_ceph_sys as sys;
 
 use super::ceph::{self, Ceph, OpenImage};
 use super::data_objects::DataObjects;
-use super::flatten;
 use super::preparations::Unsubmitted;
+use super::{flatten, mirror_snapshots};
 use crate::rbd::image::Inner;
 use crate::rbd::object_map::map_name;
-use crate::{Image, Notify, OwnerNote, Pool, Result, Watch, WatchEvent};
+use crate::{Image, Mark, Notify, OwnerNote, Pool, Result, SnapshotRefusal, Watch, WatchEvent};
 
 /// Ceph's default, which librbd's watch has too.
 const WATCH_TIMEOUT: Duration = Duration::from_secs(30);
@@ -72,6 +72,20 @@ impl Ceph for Librbd {
     async fn notify(&self, message: Vec<u8>) -> Result<()> {
         let header = Image::header_object_of(&self.image_id);
         self.pool.notify(&header, message, Duration::ZERO).await.map(drop)
+    }
+
+    async fn silent_watcher(&self) -> Result<Option<u64>> {
+        self.pool.silent_watcher(&self.image_id).await
+    }
+
+    async fn is_erasing(&self) -> Result<bool> {
+        let key = Mark::Erase.key();
+        Ok(self.pool.image_header(&self.image_id, &[key]).await?.metadata.contains_key(key))
+    }
+
+    async fn mirror_refusal(&self) -> Result<Option<SnapshotRefusal>> {
+        let Some(inner) = self.image.upgrade() else { return Ok(Some(SnapshotRefusal::Unchecked)) };
+        mirror_snapshots::refusal(&Image { inner }).await
     }
 
     async fn snapshot_sequence(&self) -> Result<u64> {

@@ -4,6 +4,13 @@ use crate::rbd::header::Decoder;
 
 /// librbd's `NOTIFY_OP_ASYNC_COMPLETE`.
 const COMPLETE: u32 = 5;
+/// librbd's `NOTIFY_OP_SNAP_CREATE`.
+const CREATE_SNAPSHOT: u32 = 8;
+/// librbd's `SNAPSHOT_NAMESPACE_TYPE_MIRROR`.
+const MIRROR_NAMESPACE: u32 = 3;
+/// A notification that every watcher acknowledges, and that has no effect. librbd has the opcode -1 for unknown ones. An
+/// empty notification would cause a refresh.
+pub(crate) const PROBE: &[u8] = &[7, 1, 4, 0, 0, 0, 0xff, 0xff, 0xff, 0xff];
 
 /// A long operation that a client has asked the holder of the exclusive lock to run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -36,7 +43,8 @@ pub(crate) struct RequestId {
 pub(crate) enum Notification {
     HeaderUpdate,
     Request(Maintenance, RequestId),
-    /// A request for any other operation, such as a snapshot or a change of metadata.
+    MirrorSnapshotRequest(RequestId),
+    /// A request for any other operation, such as a user snapshot or a change of metadata.
     ShortRequest(RequestId),
     Progress(RequestId),
     /// The holder has ended the operation. After an interruption (ERESTART), the requester asks the next holder.
@@ -66,10 +74,13 @@ impl Notification {
                 Self::Request(Maintenance::Resize, id(&mut body)?)
             }
             // These create, remove, rename, protect and unprotect a snapshot.
-            op @ (8 | 9 | 11..=13) => {
+            op @ (CREATE_SNAPSHOT | 9 | 11..=13) => {
                 let _renamed_id = body.bytes(if op == 11 { 8 } else { 0 })?;
-                let (_name, _namespace) = (body.sized()?, body.versioned()?);
-                Self::ShortRequest(id(&mut body)?)
+                let (_name, (_, _, mut namespace)) = (body.sized()?, body.versioned()?);
+                match (op, u32::from_le_bytes(namespace.array()?)) {
+                    (CREATE_SNAPSHOT, MIRROR_NAMESPACE) => Self::MirrorSnapshotRequest(id(&mut body)?),
+                    _ => Self::ShortRequest(id(&mut body)?),
+                }
             }
             10 => Self::Request(Maintenance::Rebuild, id(&mut body)?),
             14 => {
@@ -118,6 +129,7 @@ mod tests {
             (RequestId { client: 1, watch: 2, number: 3 }, [1, 2, 3].map(u64::to_le_bytes).concat());
         let ended = |result: i32| [&raw[..], &result.to_le_bytes()].concat();
         let (name, namespace) = (&b"\x02\0\0\0ab"[..], &[1, 1, 4, 0, 0, 0, 0, 0, 0, 0][..]);
+        let mirror = &[1, 1, 5, 0, 0, 0, 3, 0, 0, 0, 0][..];
         let short = Notification::ShortRequest(id);
         for (op, payload, expected) in [
             (3u32, Vec::new(), Notification::HeaderUpdate),
@@ -126,7 +138,9 @@ mod tests {
             (6, raw.clone(), Notification::Request(Maintenance::Flatten, id)),
             (7, [&[9; 8][..], &raw].concat(), Notification::Request(Maintenance::Resize, id)),
             (8, [name, namespace, &raw].concat(), short),
+            (8, [name, mirror, &raw].concat(), Notification::MirrorSnapshotRequest(id)),
             (9, [name, namespace, &raw].concat(), short),
+            (9, [name, mirror, &raw].concat(), short),
             (10, raw.clone(), Notification::Request(Maintenance::Rebuild, id)),
             (11, [&[9; 8], name, namespace, &raw].concat(), short),
             (12, [name, namespace, &raw].concat(), short),

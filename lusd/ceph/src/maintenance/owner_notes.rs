@@ -14,8 +14,8 @@ pub enum OwnerNote {
     Releasing,
     /// Present while the object map is being repaired after an interrupted rollback.
     RepairingMap,
-    /// The ID of the newest snapshot at the end of the last erase.
-    ErasedAfter,
+    /// The ID of the last incomplete mirror snapshot that an owner has removed.
+    RemovedSnapshot,
     /// The global ID of the last client that has requested this operation, until the operation completes.
     Requester(Maintenance),
 }
@@ -24,7 +24,7 @@ const KEYS: [(OwnerNote, &str); 10] = [
     (OwnerNote::ServedAs, "lus_served_as"),
     (OwnerNote::Releasing, "lus_releasing"),
     (OwnerNote::RepairingMap, "lus_repairing_map"),
-    (OwnerNote::ErasedAfter, "lus_erased_after"),
+    (OwnerNote::RemovedSnapshot, "lus_removed_snapshot"),
     (OwnerNote::Requester(Maintenance::Flatten), "lus_request_flatten"),
     (OwnerNote::Requester(Maintenance::Rebuild), "lus_request_rebuild"),
     (OwnerNote::Requester(Maintenance::Resize), "lus_request_resize"),

@@ -1,11 +1,17 @@
-//! Makes a snapshot contain every write that was submitted before it began.
+//! Lets librbd take only those snapshots that it gets right.
 //!
-//! librbd blocks writes for a snapshot below its QoS throttle (`rbd_qos_*`), and waits only for those that have passed
-//! the throttle. The others land after the snapshot, even if their host was fenced before it. A flush does wait for
-//! them. Before each snapshot, whichever client requests it, librbd asks the header's watchers to quiesce. This module
-//! waits for the writes that are [in preparation](crate::maintenance::preparations),
-//! [holds](crate::maintenance::write_hold) new ones, and answers after a flush. A snapshot with `--skip-quiesce` does
-//! not wait.
+//! Before each snapshot, whichever client requests it, the lock's holder asks the header's watchers to quiesce. An error
+//! in an answer fails the snapshot. Only one with `--skip-quiesce` does not ask. The owner agrees after these steps:
+//!
+//! 1. Every watcher answers a probe. A dead client's watch would delay the snapshot for 30 s while writes are held.
+//! 2. A [mirror snapshot](super::mirror_snapshots) would not harm the copy.
+//! 3. The writes that are [in preparation](super::preparations) have been submitted.
+//! 4. New writes are [held](super::write_hold), and a flush has completed. librbd itself does not wait for the writes in
+//!    its QoS throttle (`rbd_qos_*`), which would land after the snapshot even if their host was fenced before it.
+//! 5. The image has no mark of an erase. A later erase has to wait, as any write does.
+//!
+//! Invariant: the hold lasts from before that flush until the snapshot has ended. If the flush is slow, as behind one
+//! hung object, the writes are released first and the step is repeated.
 //!
 //! The [header watch](crate::maintenance::header_watch) delivers the notifications. With `rbd_quiesce_watch`, librbd
 //! would abort the process at the end of a quiesce that began between the open and that call
@@ -21,36 +27,47 @@ use parking_lot::{Condvar, Mutex};
 
 use super::ceph::{Ceph, Notify, OpenImage};
 use super::header_watch::HeaderWatch;
-use super::notification::{RequestId, response};
-use crate::{Image, reaper};
+use super::mirror_snapshots::MirrorRequests;
+use super::notification::{PROBE, RequestId, response};
+use super::refusal::SnapshotRefusal::{self, Erase, SilentWatcher, SlowWrites, Unchecked};
+use crate::{Image, Pool, Result, reaper};
+
+/// How long a probe waits for the watchers. It is librbd's timeout for notifications.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The limits of the waits in a quiesce.
 pub(super) struct Timeouts {
+    /// How long a snapshot waits for a silent watcher. The OSD drops a dead client's watch after 30 s.
+    pub(super) watchers: Duration,
     /// How long a snapshot waits for earlier writes before it fails with EBUSY. Hosts time their commands out after
     /// the same time. librbd itself gives up after 50 s.
     pub(super) flush: Duration,
-    /// How long new writes are held unless the header changes. A throttle or another client's dead watch can delay a
-    /// snapshot for much longer, while librbd accepts writes.
+    /// How long new writes are held for the first flush.
     pub(super) hold: Duration,
-    /// How long after the quiesce its end may come. A requester that has died sends none.
+    /// How long they are held for the last flush, beyond twice the time of one without a hold.
+    pub(super) slack: Duration,
+    /// How long after the quiesce its end may come. librbd always sends one, and blocks writes itself while it waits for
+    /// Ceph.
     pub(super) unquiesce: Duration,
-    /// How long held writes wait for the announcement after a snapshot. It is librbd's timeout for notifications.
+    /// The same after a loss of the watch, in which the end may have been missed.
+    pub(super) lost_watch: Duration,
+    /// How long held writes wait for the announcement after a snapshot.
     pub(super) announcement: Duration,
     /// How long a snapshot waits for the receiver of its [`SnapshotNotice`].
     pub(super) notice: Duration,
-    /// How long a snapshot waits for the header's snapshot sequence. Without it, an announcement holds writes until the end.
-    pub(super) sequence: Duration,
 }
 
 impl Default for Timeouts {
     fn default() -> Self {
         Self {
+            watchers: Duration::from_secs(33),
             flush: Duration::from_secs(30),
             hold: Duration::from_millis(2500),
-            unquiesce: Duration::from_secs(30),
-            announcement: Duration::from_secs(5),
+            slack: Duration::from_millis(2500),
+            unquiesce: Duration::from_secs(300),
+            lost_watch: Duration::from_secs(10),
+            announcement: Duration::from_secs(30),
             notice: Duration::from_secs(2),
-            sequence: Duration::from_millis(500),
         }
     }
 }
@@ -60,42 +77,60 @@ pub struct SnapshotNotice {
     _until_dropped: mpsc::SyncSender<()>,
 }
 
+/// Whether the owner agrees to a snapshot.
+type Verdict = std::result::Result<(), SnapshotRefusal>;
+
 /// The state of one quiesce. Its requester repeats the notification every 5 s until all watchers have answered.
-enum Quiesce<N> {
+struct Quiesce<N> {
+    answer: Answer<N>,
+    /// When the wait for its end is given up.
+    deadline: Instant,
+}
+
+enum Answer<N> {
     /// Has the latest notification.
-    Unanswered(N),
-    Answered(c_int),
+    Pending(N),
+    Given(c_int),
 }
 
 /// The quiesces of one image.
 pub(crate) struct Quiesces<N> {
     timeouts: Timeouts,
-    /// True once the image has taken the exclusive lock. It has no writes before that, and a flush would request the lock.
-    has_lock: AtomicBool,
+    /// True once the image has asked for the exclusive lock. It has no writes before that, and a flush would request the
+    /// lock.
+    may_have_lock: AtomicBool,
     running: Mutex<HashMap<RequestId, Quiesce<N>>>,
-    ended: Condvar,
+    changed: Condvar,
     /// Held by the quiesce that uses the write hold.
     turn: Mutex<()>,
-    /// Whether the last quiesce has failed.
-    pub(super) refused: tokio::sync::watch::Sender<bool>,
+    pub(super) mirror_requests: MirrorRequests,
+    /// Why the last quiesce has failed.
+    pub(super) refusal: tokio::sync::watch::Sender<Option<SnapshotRefusal>>,
     pub(super) notices: Mutex<Option<tokio::sync::mpsc::Sender<SnapshotNotice>>>,
 }
 
 impl<N: Notify> Quiesces<N> {
     pub(super) fn new(timeouts: Timeouts) -> Self {
-        let (has_lock, running, ended, turn, refused, notices) = Default::default();
-        Self { timeouts, has_lock, running, ended, turn, refused, notices }
+        let (may_have_lock, running, changed, turn, mirror_requests, refusal, notices) = Default::default();
+        Self { timeouts, may_have_lock, running, changed, turn, mirror_requests, refusal, notices }
     }
 
-    /// Makes later snapshots wait for the writes of the image, which has taken the exclusive lock explicitly.
+    /// Guards later snapshots. The image is about to take the exclusive lock explicitly.
     pub(crate) fn enable_flush(&self) {
-        self.has_lock.store(true, Ordering::Release);
+        self.may_have_lock.store(true, Ordering::Release);
     }
 
-    /// Stops waiting for the ends of the quiesces, because the watch would not see them.
+    /// Stops waiting for the ends of the quiesces, because the image is being closed.
     pub(crate) fn abandon_all(&self) {
         self.running.lock().clear();
-        self.ended.notify_all();
+        self.changed.notify_all();
+    }
+
+    /// Shortens the waits for the ends of the quiesces, because the watch may miss them.
+    pub(crate) fn note_lost_watch(&self) {
+        let deadline = Instant::now() + self.timeouts.lost_watch;
+        self.running.lock().values_mut().for_each(|it| it.deadline = it.deadline.min(deadline));
+        self.changed.notify_all();
     }
 
     /// Sends a notice. The returned channel closes when the notice has been dropped, or at once if nobody takes it.
@@ -107,28 +142,44 @@ impl<N: Notify> Quiesces<N> {
         dropped
     }
 
-    fn answer(&self, id: RequestId, result: c_int) {
-        self.refused.send_replace(result != 0);
-        let known =
-            self.running.lock().get_mut(&id).map(|it| std::mem::replace(it, Quiesce::Answered(result)));
-        if let Some(Quiesce::Unanswered(notify)) = known {
+    fn answer(&self, id: RequestId, verdict: Verdict) {
+        self.refusal.send_replace(verdict.err());
+        // Another client would take ETIMEDOUT for a lost request, repeat it, and get the stored result again for ever.
+        let result = if verdict.is_ok() { 0 } else { -libc::EBUSY };
+        let given = Answer::Given(result);
+        let known = self.running.lock().get_mut(&id).map(|it| std::mem::replace(&mut it.answer, given));
+        if let Some(Answer::Pending(notify)) = known {
             notify.ack(&response(result));
         }
     }
 
-    /// Blocks until a quiesce has ended. Returns false if that takes longer than `timeout`.
-    fn wait_for_end(&self, id: RequestId, timeout: Duration) -> bool {
+    /// Blocks until a quiesce has ended, or until its deadline.
+    fn wait_for_end(&self, id: RequestId) {
         let mut running = self.running.lock();
-        self.ended.wait_while_for(&mut running, |running| running.contains_key(&id), timeout);
-        !running.contains_key(&id)
+        while let Some(deadline) = running.get(&id).map(|it| it.deadline).filter(|it| *it > Instant::now()) {
+            self.changed.wait_until(&mut running, deadline);
+        }
+        running.remove(&id);
+    }
+}
+
+impl Pool {
+    /// Returns the global ID of a client that watches an image, and does not answer a notification within 5 s. It delays
+    /// every snapshot.
+    ///
+    /// # Errors
+    /// ENOENT for a missing image.
+    pub async fn silent_watcher(&self, image_id: &str) -> Result<Option<u64>> {
+        let reply = self.notify(&Image::header_object_of(image_id), PROBE, PROBE_TIMEOUT).await?;
+        Ok(reply.timeouts.first().map(|watcher| watcher.client))
     }
 }
 
 impl Image {
-    /// Tells after each snapshot, whichever client has requested it, whether this handle has refused it. `None` unless it comes
-    /// from [`Image::open_with_pool_options`].
-    pub fn snapshot_refusals(&self) -> Option<tokio::sync::watch::Receiver<bool>> {
-        Some(self.inner.header_watch.get()?.quiesces.refused.subscribe())
+    /// Tells after each snapshot, whichever client has requested it, why this handle has refused it. `None` unless the
+    /// handle comes from [`Image::open_with_pool_options`].
+    pub fn snapshot_refusals(&self) -> Option<tokio::sync::watch::Receiver<Option<SnapshotRefusal>>> {
+        Some(self.inner.header_watch.get()?.quiesces.refusal.subscribe())
     }
 
     /// Announces each later snapshot, whichever client requests it, and closes the receiver of an earlier call. The channel
@@ -144,17 +195,27 @@ impl Image {
 
 impl<C: Ceph> HeaderWatch<C> {
     /// Runs on a librados thread, so it must not block.
+    pub(super) fn request_mirror_snapshot(&self, id: RequestId) {
+        if !self.repeat_completion(id) && self.quiesces.may_have_lock.load(Ordering::Acquire) {
+            self.quiesces.mirror_requests.begin(id);
+        }
+    }
+
+    /// Runs on a librados thread, so it must not block.
     pub(crate) fn quiesce(self: Arc<Self>, id: RequestId, notify: C::Notify) {
+        // Another client's quiesce leads to a snapshot only if that client has the lock, or gets it.
+        let is_own = notify.notifier() == self.ceph.instance_id();
+        let is_guarded = is_own && self.quiesces.may_have_lock.load(Ordering::Acquire);
         // Each operation in flight holds the image, so one that is being closed has none.
-        let Some(image) = self.ceph.image().filter(|_| self.quiesces.has_lock.load(Ordering::Acquire)) else {
-            self.quiesces.refused.send_replace(false);
-            return;
-        };
-        let mut running = self.quiesces.running.lock();
-        if let Some(Quiesce::Answered(result)) = running.get(&id) {
+        let Some(image) = self.ceph.image().filter(|_| is_guarded) else { return };
+        let (mut running, deadline) =
+            (self.quiesces.running.lock(), Instant::now() + self.quiesces.timeouts.unquiesce);
+        if let Some(Quiesce { answer: Answer::Given(result), deadline: earlier }) = running.get_mut(&id) {
+            *earlier = deadline;
             return notify.ack(&response(*result));
         }
-        if let Some(Quiesce::Unanswered(earlier)) = running.insert(id, Quiesce::Unanswered(notify)) {
+        let quiesce = Quiesce { answer: Answer::Pending(notify), deadline };
+        if let Some(Quiesce { answer: Answer::Pending(earlier), .. }) = running.insert(id, quiesce) {
             // After a reconnection the OSD delivers the same notification again, so an acknowledgement would count.
             return earlier.ignore();
         }
@@ -170,70 +231,114 @@ impl<C: Ceph> HeaderWatch<C> {
         if let Some(image) = self.ceph.image().filter(|_| running.is_empty()) {
             image.note_snapshot(false);
         }
-        self.quiesces.ended.notify_all();
+        self.quiesces.changed.notify_all();
     }
 
     /// Answers a quiesce, and blocks until the snapshot has ended.
-    fn run_quiesce(&self, id: RequestId, image: C::Image) {
-        let (quiesces, timeouts) = (&self.quiesces, &self.quiesces.timeouts);
+    fn run_quiesce(self: Arc<Self>, id: RequestId, image: C::Image) {
+        let quiesces = &self.quiesces;
         let _turn = quiesces.turn.lock();
-        let (begun, notice) = (Instant::now(), quiesces.announce());
-        let sequence = self.read_sequence();
-        let is_prepared = image.unsubmitted().wait(timeouts.flush);
-        let held = Instant::now();
-        let result = if is_prepared { self.hold_and_flush(&image, begun, sequence) } else { refuse(&image) };
-        drop(image);
-        let _ = notice.recv_timeout(timeouts.notice.saturating_sub(begun.elapsed()));
-        quiesces.answer(id, result);
-        if !quiesces.wait_for_end(id, timeouts.hold.saturating_sub(held.elapsed())) {
-            self.hold.relax();
-            quiesces.wait_for_end(id, timeouts.unquiesce);
-            quiesces.running.lock().remove(&id);
+        let verdict = self.prepare_snapshot(&image);
+        if let Err(refusal) = verdict {
+            self.hold.release();
+            // A schedule of mirror snapshots asks again in each interval.
+            if *quiesces.refusal.borrow() != Some(refusal) {
+                tracing::warn!(image = image.name(), "snapshot refused: {refusal}");
+            }
         }
+        drop(image);
+        quiesces.answer(id, verdict);
+        quiesces.wait_for_end(id);
         // librbd announces a snapshot only after its end, and only if it has succeeded.
         let announce = || {
-            let ceph = self.ceph.clone();
-            self.runtime.spawn(async move { ceph.announce().await });
+            let watch = self.clone();
+            self.runtime.spawn(async move {
+                // The writes of a fenced client change nothing, so they need not wait.
+                if watch.ceph.announce().await.is_err_and(|error| error.is_fenced()) {
+                    watch.hold.note_announcement();
+                }
+            });
         };
-        self.hold.end(announce, timeouts.announcement);
+        if verdict.is_ok() {
+            self.hold.end(announce, quiesces.timeouts.announcement);
+        }
     }
 
-    /// Reads the header's snapshot sequence. Blocks for up to [`Timeouts::sequence`].
-    fn read_sequence(&self) -> Option<u64> {
-        let (ceph, (sender, read)) = (self.ceph.clone(), mpsc::sync_channel(1));
-        self.runtime.spawn(async move { sender.try_send(ceph.snapshot_sequence().await).is_ok() });
-        read.recv_timeout(self.quiesces.timeouts.sequence).ok()?.ok().filter(|sequence| *sequence != u64::MAX)
+    /// Runs the steps that precede the answer. New writes are held afterwards, and may be so after a refusal.
+    fn prepare_snapshot(&self, image: &C::Image) -> Verdict {
+        let (begun, notice, timeouts) = (Instant::now(), self.quiesces.announce(), &self.quiesces.timeouts);
+        let remaining = || timeouts.flush.saturating_sub(begun.elapsed()).max(timeouts.hold);
+        self.wait_for_watchers(begun)?;
+        // The completion of the previous request has arrived before the probe.
+        if self.quiesces.mirror_requests.any() {
+            self.ask(remaining(), |ceph| async move { ceph.mirror_refusal().await })?.map_or(Ok(()), Err)?;
+        }
+        let _ = notice.recv_timeout(timeouts.notice.saturating_sub(begun.elapsed()));
+        if !image.unsubmitted().wait(remaining()) {
+            return Err(SlowWrites);
+        }
+        match self.hold_and_drain(image, timeouts.hold) {
+            Err(SlowWrites | Unchecked) => self.hold.release(),
+            verdict => return verdict,
+        }
+        // Where every write takes this long, the hold delays a new one little more than the queue would.
+        let measured = Instant::now();
+        self.drain(image, remaining())?;
+        self.hold_and_drain(image, (2 * measured.elapsed() + timeouts.slack).min(remaining()))
     }
 
-    /// Tells the write hold that librbd has ended its refreshes for the first `announcements`.
-    pub(crate) fn note_refresh(self: Arc<Self>, announcements: u64) {
-        self.runtime.clone().spawn(async move {
-            if let Ok(sequence) = self.ceph.snapshot_sequence().await {
-                // The release submits the held writes, which may block.
-                reaper::run(move || self.hold.note_refresh(announcements, sequence));
+    fn wait_for_watchers(&self, begun: Instant) -> Verdict {
+        let remaining = || self.quiesces.timeouts.watchers.saturating_sub(begun.elapsed());
+        let mut refusal = Unchecked;
+        loop {
+            match self.ask(remaining(), |ceph| async move { ceph.silent_watcher().await }) {
+                Ok(None) => return Ok(()),
+                Ok(Some(client)) => refusal = SilentWatcher(client),
+                Err(_) => return Err(refusal),
             }
-        });
+        }
     }
 
-    /// Waits for the writes that have been submitted, and returns the result of the quiesce.
-    fn hold_and_flush(&self, image: &C::Image, begun: Instant, sequence: Option<u64>) -> c_int {
-        let timeouts = &self.quiesces.timeouts;
-        let remaining = || timeouts.flush.saturating_sub(begun.elapsed());
-        self.hold.begin(sequence);
-        let flushed = match image.start_flush() {
-            Ok(flushed) => flushed,
-            Err(rc) => return rc,
-        };
-        let is_flushed = flushed.recv_timeout(timeouts.hold.min(remaining())).is_ok() || {
-            self.hold.relax();
-            flushed.recv_timeout(remaining()).is_ok()
-        };
-        if is_flushed && self.rebuilds.wait_for_checks(remaining()) { 0 } else { refuse(image) }
+    fn hold_and_drain(&self, image: &C::Image, timeout: Duration) -> Verdict {
+        let begun = Instant::now();
+        if !self.hold.begin(timeout) {
+            return Err(SlowWrites);
+        }
+        self.drain(image, timeout.saturating_sub(begun.elapsed()))
     }
-}
 
-fn refuse(image: &impl OpenImage) -> c_int {
-    tracing::warn!(image = image.name(), "snapshot refused: earlier writes have not completed");
-    // Another client would take ETIMEDOUT for a lost request, repeat it, and get the stored result again for ever.
-    -libc::EBUSY
+    /// Waits for the writes that have been submitted, and then checks that none of them belongs to an unfinished erase.
+    fn drain(&self, image: &C::Image, timeout: Duration) -> Verdict {
+        let begun = Instant::now();
+        let remaining = || timeout.saturating_sub(begun.elapsed());
+        let flushed = image.start_flush().or(Err(Unchecked))?;
+        if flushed.recv_timeout(timeout).is_err() || !self.rebuilds.wait_for_checks(remaining()) {
+            return Err(SlowWrites);
+        }
+        if self.ask(remaining(), |ceph| async move { ceph.is_erasing().await })? {
+            Err(Erase)
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Blocks for up to `timeout` until Ceph has answered a call.
+    fn ask<T, F>(
+        &self,
+        timeout: Duration,
+        call: impl FnOnce(C) -> F,
+    ) -> std::result::Result<T, SnapshotRefusal>
+    where
+        T: Send + 'static,
+        F: Future<Output = Result<T>> + Send + 'static,
+    {
+        let (call, (sender, answered)) = (call(self.ceph.clone()), mpsc::sync_channel(1));
+        let task = self.runtime.spawn(async move { sender.try_send(call.await).is_ok() });
+        let answer = answered.recv_timeout(timeout);
+        task.abort();
+        answer.or(Err(Unchecked))?.map_err(|error| {
+            tracing::info!(%error, image = self.ceph.image_id(), "cannot check a snapshot");
+            Unchecked
+        })
+    }
 }

@@ -18,7 +18,7 @@ use super::header_watch::HeaderWatch;
 use super::notification::Notification;
 use super::preparations::Unsubmitted;
 use super::quiesce::Timeouts;
-use crate::{Errno, Error, Layout, OwnerNote, Result};
+use crate::{Errno, Error, Layout, OwnerNote, Result, SnapshotRefusal};
 
 /// The global IDs of the owner and of two other clients.
 const OWNER: u64 = 1;
@@ -30,6 +30,7 @@ const HEADER_UPDATE: u32 = 3;
 const PROGRESS: u32 = 4;
 const COMPLETE: u32 = 5;
 const FLATTEN: u32 = 6;
+const CREATE_SNAPSHOT: u32 = 8;
 const REBUILD: u32 = 10;
 const RENAME: u32 = 14;
 const SPARSIFY: u32 = 17;
@@ -54,6 +55,10 @@ struct State {
     unlisted: BTreeSet<u64>,
     flatten_skips: bool,
     is_taking_snapshot: bool,
+    /// The number of further probes that a watcher does not answer.
+    silent_probes: usize,
+    is_erasing: bool,
+    mirror_refusal: Option<SnapshotRefusal>,
     /// While this is `Some`, the flushes of quiesces wait in it.
     flushes: Option<Vec<mpsc::SyncSender<()>>>,
     /// Runs when a quiesce submits its flush.
@@ -189,6 +194,20 @@ impl Ceph for Fake {
         self.call(format!("complete {} with {result}", id.client)).await?;
         self.deliver(OWNER, message);
         Ok(())
+    }
+
+    async fn silent_watcher(&self) -> Result<Option<u64>> {
+        self.call("probe").await?;
+        let left = &mut self.state().silent_probes;
+        Ok((std::mem::replace(left, left.saturating_sub(1)) > 0).then_some(OTHER_CLIENT))
+    }
+
+    async fn is_erasing(&self) -> Result<bool> {
+        self.call("read mark").await.map(|()| self.state().is_erasing)
+    }
+
+    async fn mirror_refusal(&self) -> Result<Option<SnapshotRefusal>> {
+        self.call("check mirror").await.map(|()| self.state().mirror_refusal)
     }
 
     async fn snapshot_sequence(&self) -> Result<u64> {

@@ -1,16 +1,18 @@
-//! Keeps new writes out of librbd while it may lose a new snapshot from its snapshot context.
+//! Keeps new writes out of librbd from before a snapshot until its end. librbd can put such a write into the snapshot:
 //!
-//! Each announcement of a changed header makes librbd read the header again. If that refresh reads before a snapshot's
-//! entry and ends after the snapshot, it restores the old context (`RefreshRequest::apply`), and a write that has waited
-//! for the refresh changes the snapshot. A write that is submitted after a later announcement waits for a new refresh.
-//!
-//! A refresh that has ended before the snapshot's entry is harmless. The header's snapshot sequence shows that, because
-//! the entry raises it.
+//! * Each announcement of a changed header makes librbd read the header again. If that refresh reads before a snapshot's
+//!   entry and ends after the snapshot, it restores the old snapshot context (`RefreshRequest::apply`). Only a write that
+//!   is submitted after a later announcement waits for a new refresh.
+//! * Old releases take a write's snapshot context when it is submitted (<https://tracker.ceph.com/issues/61616>).
 
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::sync::atomic::Ordering::SeqCst;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
+use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
+
+/// A submission takes microseconds, unless its thread is preempted.
+const SUBMISSION_POLL: Duration = Duration::from_micros(200);
 
 /// Passes one write to librbd.
 type Submission = Box<dyn FnOnce() + Send>;
@@ -21,23 +23,8 @@ struct State {
     held: Vec<Submission>,
     /// The number of announcements that librbd has reported.
     announcements: u64,
-    snapshot: Option<Snapshot>,
-}
-
-/// The snapshot that is being taken.
-struct Snapshot {
-    /// The number of announcements whose refreshes cannot overlap the snapshot's entry.
+    /// That number at the beginning of the hold. The refreshes for these cannot overlap the snapshot.
     harmless: u64,
-    /// The header's snapshot sequence before the entry, if it is known.
-    sequence: Option<u64>,
-    /// True once writes are held only for a refresh.
-    is_relaxed: bool,
-}
-
-impl State {
-    fn may_be_refreshing(&self) -> bool {
-        self.snapshot.as_ref().is_some_and(|snapshot| snapshot.harmless != self.announcements)
-    }
 }
 
 /// The held writes of one image. One snapshot at a time may use it.
@@ -45,83 +32,76 @@ impl State {
 pub(crate) struct WriteHold {
     /// Changes only while `state` is locked.
     is_active: AtomicBool,
+    /// The number of [`Admission`]s.
+    submitting: AtomicUsize,
     state: Mutex<State>,
     announced: Condvar,
 }
 
-impl WriteHold {
+/// The right to pass a write to librbd. A hold begins only after this value is dropped.
+pub(crate) struct Admission<'a>(&'a WriteHold);
+
+impl Drop for Admission<'_> {
     #[inline]
-    pub(crate) fn is_active(&self) -> bool {
-        self.is_active.load(Ordering::Acquire)
+    fn drop(&mut self) {
+        self.0.submitting.fetch_sub(1, SeqCst);
+    }
+}
+
+impl WriteHold {
+    /// Returns `None` if the write must be [deferred](Self::defer).
+    #[inline]
+    pub(crate) fn admit(&self) -> Option<Admission<'_>> {
+        self.submitting.fetch_add(1, SeqCst);
+        Some(Admission(self)).filter(|_| !self.is_active.load(SeqCst))
     }
 
     /// Runs `submission` when the hold has ended.
     pub(crate) fn defer(&self, submission: Submission) {
         let mut state = self.state.lock();
-        if self.is_active() {
-            return state.held.push(submission);
-        }
+        let Some(_admission) = self.admit() else { return state.held.push(submission) };
         drop(state);
         submission();
     }
 
-    /// Holds new writes for a snapshot. A flush must follow, which waits for a refresh that has begun earlier.
-    /// `sequence` is the header's snapshot sequence.
-    pub(crate) fn begin(&self, sequence: Option<u64>) {
-        let mut state = self.state.lock();
-        state.snapshot = Some(Snapshot { harmless: state.announcements, sequence, is_relaxed: false });
-        self.is_active.store(true, Ordering::Release);
-    }
-
-    /// Lets writes pass during a slow snapshot, except while a refresh may overlap its entry.
-    pub(crate) fn relax(&self) {
-        let mut state = self.state.lock();
-        state.snapshot.iter_mut().for_each(|snapshot| snapshot.is_relaxed = true);
-        if !state.may_be_refreshing() {
-            self.release(state);
+    /// Holds new writes, and blocks until librbd has the admitted ones. Returns false if that takes longer than `timeout`.
+    /// A flush must follow, which waits for a refresh that has begun earlier.
+    pub(crate) fn begin(&self, timeout: Duration) -> bool {
+        let (begun, mut state) = (Instant::now(), self.state.lock());
+        state.harmless = state.announcements;
+        self.is_active.store(true, SeqCst);
+        drop(state);
+        while self.submitting.load(SeqCst) != 0 {
+            if begun.elapsed() >= timeout {
+                return false;
+            }
+            std::thread::park_timeout(SUBMISSION_POLL);
         }
+        true
     }
 
     pub(crate) fn note_announcement(&self) {
-        let mut state = self.state.lock();
-        state.announcements += 1;
-        self.is_active.store(state.snapshot.is_some(), Ordering::Release);
+        self.state.lock().announcements += 1;
         self.announced.notify_all();
-    }
-
-    /// Returns the number of announcements so far, if their refresh may overlap a snapshot.
-    pub(crate) fn endangering_announcements(&self) -> Option<u64> {
-        let state = self.state.lock();
-        state.may_be_refreshing().then_some(state.announcements)
-    }
-
-    /// Records that the header had the snapshot sequence `sequence` after the refreshes for the first `announcements`.
-    pub(crate) fn note_refresh(&self, announcements: u64, sequence: u64) {
-        let mut state = self.state.lock();
-        let Some(snapshot) = state.snapshot.as_mut().filter(|it| it.sequence == Some(sequence)) else {
-            return;
-        };
-        snapshot.harmless = snapshot.harmless.max(announcements);
-        if snapshot.is_relaxed && !state.may_be_refreshing() {
-            self.release(state);
-        }
     }
 
     /// Ends the hold after the snapshot. If a refresh may have overlapped it, calls `announce` first, and blocks for up to
     /// `timeout` until librbd reports another announcement.
     pub(crate) fn end(&self, announce: impl FnOnce(), timeout: Duration) {
         let mut state = self.state.lock();
-        if state.may_be_refreshing() {
-            let seen = state.announcements;
+        let seen = state.announcements;
+        if seen != state.harmless {
             MutexGuard::unlocked(&mut state, announce);
             self.announced.wait_while_for(&mut state, |state| state.announcements == seen, timeout);
         }
-        state.snapshot = None;
-        self.release(state);
+        drop(state);
+        self.release();
     }
 
-    fn release(&self, mut state: MutexGuard<'_, State>) {
-        self.is_active.store(false, Ordering::Release);
+    /// Ends a hold during which no snapshot was allowed.
+    pub(crate) fn release(&self) {
+        let mut state = self.state.lock();
+        self.is_active.store(false, SeqCst);
         let held = std::mem::take(&mut state.held);
         drop(state);
         held.into_iter().for_each(|submission| submission());
@@ -147,7 +127,7 @@ mod tests {
         let hold = WriteHold::default();
         hold.note_announcement();
         assert!(write(&hold).try_recv().is_ok());
-        hold.begin(None);
+        assert!(hold.begin(LONG));
         let held = write(&hold);
         assert!(held.try_recv().is_err());
         hold.end(|| panic!("no refresh has overlapped the snapshot"), LONG);
@@ -155,42 +135,25 @@ mod tests {
     }
 
     #[test]
-    fn slow_snapshot_releases_writes_once_every_refresh_has_ended_before_its_entry() {
+    fn hold_begins_only_after_the_admitted_writes_are_submitted() {
         let hold = WriteHold::default();
-        hold.begin(Some(7));
-        hold.note_announcement();
-        hold.note_refresh(1, 7);
-        assert!(hold.is_active(), "the snapshot is not slow yet");
-        hold.relax();
-        assert!(!hold.is_active());
-        (0..2).for_each(|_| hold.note_announcement());
-        let held = write(&hold);
-        hold.note_refresh(2, 7);
-        assert_eq!(hold.endangering_announcements(), Some(3));
-        assert!(held.try_recv().is_err(), "the refresh for the third announcement may be running");
-        hold.note_refresh(3, 7);
-        assert_eq!(hold.endangering_announcements(), None);
-        assert!(held.try_recv().is_ok());
-        hold.note_announcement();
-        hold.note_refresh(4, 8);
-        assert!(hold.is_active(), "the refresh may have overlapped the entry");
+        let admitted = hold.admit().unwrap();
+        assert!(!hold.begin(Duration::from_millis(1)) && hold.admit().is_none());
+        drop(admitted);
+        assert!(hold.begin(Duration::ZERO));
     }
 
     #[test]
-    fn slow_snapshot_holds_writes_only_from_an_announcement_until_the_first_one_after_its_end() {
+    fn announcement_during_a_snapshot_holds_writes_until_the_first_one_after_its_end() {
         let hold = WriteHold::default();
-        hold.begin(None);
-        let early = write(&hold);
-        hold.relax();
-        assert!(early.try_recv().is_ok() && write(&hold).try_recv().is_ok());
+        assert!(hold.begin(LONG));
         hold.note_announcement();
         let held = write(&hold);
-        hold.relax();
         let announce = || {
             assert!(held.try_recv().is_err());
             hold.note_announcement();
         };
         hold.end(announce, LONG);
-        assert!(held.try_recv().is_ok() && !hold.is_active());
+        assert!(held.try_recv().is_ok() && hold.admit().is_some());
     }
 }

@@ -25,9 +25,10 @@ impl Image {
     /// EROFS if another client holds the lock, EACCES without the caps to blocklist, ESHUTDOWN if this client is
     /// fenced.
     pub async fn lock_acquire(&self) -> Result<()> {
-        let watch = self.inner.header_watch.get();
-        if let Some(watch) = watch {
+        if let Some(watch) = self.inner.header_watch.get() {
             watch.note_lock_request();
+            // librbd runs other clients' requests even before the call returns.
+            watch.quiesces.enable_flush();
         }
         self.call("rbd_lock_acquire", |inner| {
             inner.add_threads_for_journal();
@@ -35,11 +36,7 @@ impl Image {
             let rc = unsafe { sys::rbd_lock_acquire(inner.raw(), sys::RBD_LOCK_MODE_EXCLUSIVE) };
             check("rbd_lock_acquire", inner.name(), rc).map(drop)
         })
-        .await?;
-        if let Some(watch) = watch {
-            watch.quiesces.enable_flush();
-        }
-        Ok(())
+        .await
     }
 
     /// Releases the exclusive lock after in-flight writes have completed.

@@ -278,12 +278,8 @@ extern "C" fn on_update(arg: *mut c_void) {
     if !inner.refresh_queued.swap(true, Ordering::AcqRel) {
         reaper::run(move || {
             inner.refresh_queued.store(false, Ordering::Release);
-            let watch = inner.header_watch.get();
-            let announcements = watch.and_then(|watch| watch.hold.endangering_announcements());
             if let Err(error) = inner.update_size() {
                 tracing::debug!(%error, "cannot read the size of a changed image");
-            } else if let Some((watch, announcements)) = watch.zip(announcements) {
-                watch.clone().note_refresh(announcements);
             }
         });
     }

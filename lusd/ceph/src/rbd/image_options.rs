@@ -22,15 +22,16 @@ const RATE_LIMITS: [&str; 2] = ["rbd_qos_bps_limit", "rbd_qos_write_bps_limit"];
 /// The other QoS limits of librbd.
 const OTHER_LIMITS: [&str; 4] =
     ["rbd_qos_iops_limit", "rbd_qos_read_iops_limit", "rbd_qos_write_iops_limit", "rbd_qos_read_bps_limit"];
+/// The number of mirror snapshots that librbd keeps for a peer.
+const MIRROR_SNAPSHOT_LIMIT: &str = "rbd_mirroring_max_mirroring_snapshots";
 
 /// The names of the librbd options that LUS checks, and that [`ImageOptions`] therefore stores.
 pub(crate) fn checked() -> impl Iterator<Item = &'static str> {
-    IMAGE_SAFETY
-        .into_iter()
-        .map(|(name, _)| name)
-        .chain(RATE_LIMITS)
-        .chain(OTHER_LIMITS)
-        .chain([JOURNAL_PAYLOAD.0, MAX_DELAY.0])
+    IMAGE_SAFETY.into_iter().map(|(name, _)| name).chain(RATE_LIMITS).chain(OTHER_LIMITS).chain([
+        JOURNAL_PAYLOAD.0,
+        MAX_DELAY.0,
+        MIRROR_SNAPSHOT_LIMIT,
+    ])
 }
 
 /// The librbd options that LUS checks (safety settings, QoS limits and the scheduler's delay), each with its value and
@@ -98,6 +99,11 @@ impl ImageOptions {
     pub fn has_qos_limit(&self) -> bool {
         let mut values = RATE_LIMITS.into_iter().chain(OTHER_LIMITS).filter_map(|name| self.0.get(name));
         values.any(|(value, _)| number(value) != Some(0))
+    }
+
+    /// The number of mirror snapshots that librbd keeps for a peer.
+    pub(crate) fn mirror_snapshot_limit(&self) -> Option<usize> {
+        number(&self.0.get(MIRROR_SNAPSHOT_LIMIT)?.0)?.try_into().ok()
     }
 
     /// Whether the scheduler's delay is the one that LUS sets by default.

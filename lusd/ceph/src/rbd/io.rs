@@ -26,6 +26,7 @@ use smallvec::SmallVec;
 use tokio::sync::oneshot;
 
 use crate::maintenance::header_watch::HeaderWatch;
+use crate::maintenance::write_hold::Admission;
 use crate::rbd::image::Inner;
 use crate::{CompletionQueue, Errno, Image};
 
@@ -383,13 +384,13 @@ impl Image {
     ) -> Result<impl Future<Output = Result<(), Errno>> + Send + use<>, Errno> {
         let (sender, receiver) = oneshot::channel();
         let awaited = Awaited { sender, buffer: Vec::new(), image: self.clone(), change: Some(range) };
-        match self.holding_watch() {
-            Some(watch) => defer(watch, move || {
+        match self.admit_change() {
+            Err(watch) => defer(watch, move || {
                 if let Err((awaited, errno)) = awaited.start(call) {
                     let _ = awaited.sender.send(Err(errno));
                 }
             }),
-            None => awaited.start(call).map_err(|(_, errno)| errno)?,
+            Ok(_admission) => awaited.start(call).map_err(|(_, errno)| errno)?,
         }
         Ok(async { receiver.await.unwrap_or(Err(Errno::ECANCELED)).map(drop) })
     }
@@ -455,10 +456,10 @@ impl Image {
         errno.map_err(|errno| SubmitError { errno, buffers: OpBuffers::None })
     }
 
-    /// Returns the header watch if it holds new changes.
+    /// Lets a change pass to librbd. The error is the header watch, if that holds new changes.
     #[inline]
-    fn holding_watch(&self) -> Option<&Arc<HeaderWatch>> {
-        self.inner.header_watch.get().filter(|watch| watch.hold.is_active())
+    fn admit_change(&self) -> Result<Option<Admission<'_>>, &HeaderWatch> {
+        self.inner.header_watch.get().map(|watch| watch.hold.admit().ok_or(&**watch)).transpose()
     }
 
     fn submit_change(
@@ -470,7 +471,10 @@ impl Image {
     ) -> Result<(), SubmitError> {
         let mut observer = observer.unwrap_or_else(|| observed(|_| ()));
         observer.set_change(Arc::as_ptr(&self.inner), range);
-        let Some(watch) = self.holding_watch() else { return self.submit(op, Some(observer), call) };
+        let watch = match self.admit_change() {
+            Ok(_admission) => return self.submit(op, Some(observer), call),
+            Err(watch) => watch,
+        };
         let image = self.clone();
         defer(watch, move || {
             if let Err((op, rc)) = image.start(op, Some(observer), call) {

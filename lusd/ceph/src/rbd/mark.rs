@@ -4,7 +4,7 @@
 //! mark has a second key, which names the image on which it was set. The mark's own value cannot do that, because earlier
 //! releases interpret all of it. They set only the mark, so the second key can be missing or out of date.
 
-use crate::{Image, OwnerNote, Pool, Result};
+use crate::{Image, Result};
 
 /// A change that leaves a mix of old and new data if it is interrupted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,33 +51,5 @@ impl Image {
             drop(self.set_metadata(mark.image_key(), None).await);
         }
         Ok(())
-    }
-
-    /// Removes [`Mark::Erase`] at the end of an erase, and leaves the evidence for [`Pool::is_erased_since`].
-    ///
-    /// # Errors
-    /// Any librbd error.
-    pub async fn end_erase(&self) -> Result<()> {
-        let pool = self.header_pool()?;
-        let newest = pool.snapshot_sequence(self.id()).await?;
-        pool.set_owner_note(self.id(), OwnerNote::ErasedAfter, &newest.to_string()).await?;
-        self.set_mark(Mark::Erase, None).await
-    }
-}
-
-impl Pool {
-    /// Returns whether an erase of the image is unfinished, or has ended after the snapshot with this ID was taken.
-    ///
-    /// # Errors
-    /// ENOENT for a missing image.
-    pub async fn is_erased_since(&self, image_id: &str, snapshot_id: u64) -> Result<bool> {
-        // The note is set before the mark is removed, so reading in this order misses no erase.
-        let key = Mark::Erase.key();
-        if self.image_header(image_id, &[key]).await?.metadata.contains_key(key) {
-            return Ok(true);
-        }
-        let notes = self.owner_notes(image_id).await?;
-        let newest = notes.get(OwnerNote::ErasedAfter).and_then(|id| id.parse::<u64>().ok());
-        Ok(newest.is_some_and(|newest| newest >= snapshot_id))
     }
 }

@@ -1,4 +1,4 @@
-//! Detects removed snapshots that the OSDs have yet to trim, and that would make rbd-mirror's first copy lose data.
+//! Detects removed snapshots that the OSDs have yet to trim, and that would make a transfer of rbd-mirror lose data.
 //!
 //! rbd-mirror reads each version of an object through the newest snapshot that the OSD lists for it
 //! (`calc_snap_set_diff`). The OSD lists a removed snapshot until it has trimmed the object, but answers the read with
@@ -20,21 +20,25 @@ impl Pool {
     /// # Errors
     /// ENOENT for a missing image; [`Error::Malformed`] if the monitors' answer is not understood.
     pub async fn has_untrimmed_snapshots(&self, image_id: &str) -> Result<bool> {
-        // librbd queues a snapshot for trimming before it removes its entry, so the queue is read last.
-        let (entries, newest, header) = tokio::try_join!(
-            self.snapshot_entries(image_id),
-            self.snapshot_sequence(image_id),
-            self.image_header(image_id, &[])
-        )?;
+        let (entries, newest) =
+            tokio::try_join!(self.snapshot_entries(image_id), self.snapshot_sequence(image_id))?;
         let oldest = entries.iter().find(|entry| entry.kind != SnapshotKind::Mirror);
-        let Some(oldest) = oldest.filter(|oldest| oldest.id < newest) else { return Ok(false) };
+        self.has_untrimmed_after(image_id, oldest.map_or(newest, |oldest| oldest.id), newest).await
+    }
+
+    /// Whether the OSDs of an image's data pool have yet to trim a snapshot whose ID is above `oldest`, and at most `newest`.
+    pub(crate) async fn has_untrimmed_after(&self, image_id: &str, oldest: u64, newest: u64) -> Result<bool> {
+        if newest <= oldest {
+            return Ok(false);
+        }
+        let header = self.image_header(image_id, &[]).await?;
         let (text, _) = self.cluster().mon_command(LIST_POOLS).await?;
         let queue = trim_queue(&String::from_utf8_lossy(&text), header.data_pool_id.unwrap_or(self.id()))
             .ok_or_else(|| Error::Malformed {
                 object: "osd pool ls".to_owned(),
                 what: "removed_snaps_queue",
             })?;
-        Ok(has_id_after(&queue, oldest.id, newest))
+        Ok(has_id_after(&queue, oldest, newest))
     }
 }
 

@@ -26,13 +26,13 @@ async fn quiesce_that_begins_before_the_lock_is_acquired_and_ends_after_it_does_
 
     let version = pool.image_header(&id, &[]).await.unwrap().version;
     let next = Image::open_with_pool_options(&pool, &id, version, pool.image_options()).await.unwrap();
-    let refusals = next.snapshot_refusals().unwrap();
     notify(&pool, &next, NOTIFY_OP_QUIESCE).await;
-    assert!(refusals.has_changed().unwrap() && !*refusals.borrow(), "the quiesce is answered");
     assert!(next.lock_owners().await.unwrap().is_empty(), "the quiesce takes no lock");
     next.lock_acquire().await.unwrap();
     notify(&pool, &next, NOTIFY_OP_UNQUIESCE).await;
+    let refusals = next.snapshot_refusals().unwrap();
     next.create_snapshot("later").await.unwrap();
+    assert!(refusals.has_changed().unwrap() && refusals.borrow().is_none(), "the quiesce is answered");
     next.remove_snapshot("later").await.unwrap();
     next.close().await.unwrap();
     pool.remove_image(&name, |_, _| {}).await.unwrap();

@@ -112,6 +112,15 @@ impl Running {
         }
     }
 
+    /// Why a schedule whose last run had no error has no new snapshot.
+    fn cause_of_delay(&self, schedule: &Schedule) -> &'static str {
+        let is_waiting = self.begun.values().all(|(_, run)| run.schedule.key() != schedule.key());
+        match is_waiting && !self.begun.is_empty() {
+            true => "it waits for other schedules; use longer intervals",
+            false => "its run has not finished; see ceph -s",
+        }
+    }
+
     /// Waits for a run to end. A task that has panicked or was cancelled counts as a failed run, and is retried.
     /// In `lusd` a panic aborts the process instead: see [`CrashGuard`].
     async fn next(&mut self) -> Option<Run> {
@@ -147,7 +156,7 @@ impl Scheduler {
         loop {
             let (map, now) = (maps.borrow_and_update().clone(), self.store.origin().when);
             statuses.retain(|key, _| map.schedule(key).is_some_and(|schedule| is_active(&map, schedule)));
-            self.report(&map, &statuses, now);
+            self.report(&map, &statuses, &running, now);
             let status = |schedule: &Schedule| statuses.get(&schedule.key());
             let is_due =
                 |schedule: &&Schedule| status(schedule).is_none_or(|status| status.is_due(schedule, now));
@@ -175,13 +184,19 @@ impl Scheduler {
         }
     }
 
-    fn report(&self, map: &LusMap, statuses: &HashMap<ScheduleKey, Status>, now: Timestamp) {
+    fn report(
+        &self,
+        map: &LusMap,
+        statuses: &HashMap<ScheduleKey, Status>,
+        running: &Running,
+        now: Timestamp,
+    ) {
         let (mut behind, mut retention) = (Vec::new(), Vec::new());
         for Status { run: Run { schedule, last, error, has_snapshot, has_returned, .. }, failures, .. } in
             statuses.values()
         {
             let name = || map.describe_schedule(schedule);
-            let cause = error.as_deref().unwrap_or("it waits for other schedules; use longer intervals");
+            let cause = error.as_deref().unwrap_or_else(|| running.cause_of_delay(schedule));
             if !has_returned {
                 let text = format!("{} does not run: {cause}", name());
                 behind.extend((*failures >= FAILURES_REPORTED).then(|| (HealthSubject::Named(name()), text)));

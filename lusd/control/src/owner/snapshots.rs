@@ -15,13 +15,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lus_map::request::{
-    BEING_ERASED, BEING_MIRRORED, BEING_READ, MemberOutcome, SnapshotRequest, SnapshotStep,
+    BEING_ERASED, BEING_MIRRORED, BEING_READ, MemberOutcome, REFUSED, SnapshotRequest, SnapshotStep,
 };
 use lus_map::{Code, HealthSubject, LuId, LusMap};
 use lusd_block::erase::EraseWatch;
 use lusd_block::gate::{LuEpoch, Quiesced};
 use lusd_block::lu::Unit;
 use lusd_block::service::BlockService;
+use lusd_ceph::{Errno, SnapshotRefusal};
 use lusd_safeguards::MirrorWait;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
@@ -198,14 +199,20 @@ impl Drop for SnapshotWorker {
 }
 
 /// Reports the snapshots that the owner refuses. Ceph's schedule of mirror snapshots only logs its failures.
-async fn report_refusals(service: Arc<BlockService>, lu: LuId, mut refusals: watch::Receiver<bool>) {
+async fn report_refusals(
+    service: Arc<BlockService>,
+    lu: LuId,
+    mut refusals: watch::Receiver<Option<SnapshotRefusal>>,
+) {
     while refusals.changed().await.is_ok() {
         let (checks, about) = (&service.health_checks, HealthSubject::Lu(lu));
-        if *refusals.borrow_and_update() {
-            let text = "its last snapshot was refused, because earlier writes did not complete in time";
-            checks.raise_for(REFUSAL_REPORTED, Code::SnapshotRefused, about, text);
-        } else {
-            checks.clear(Code::SnapshotRefused, &about);
+        match *refusals.borrow_and_update() {
+            // LUS_MIRROR_BEHIND reports the cause of a backlog.
+            None | Some(SnapshotRefusal::Backlog) => drop(checks.clear(Code::SnapshotRefused, &about)),
+            Some(refusal) => {
+                let text = format!("its last snapshot was refused, because {refusal}");
+                checks.raise_for(REFUSAL_REPORTED, Code::SnapshotRefused, about, text);
+            }
         }
     }
 }
@@ -305,7 +312,7 @@ impl Steps {
         }
         let Some(erases) = EraseWatch::start(&unit) else { return job.finish(Err(BEING_ERASED.to_owned())) };
         unit.uses.record_snapshot(Instant::now().into_std());
-        let mut create = pin!(self.image.create(&snapshot));
+        let mut create = pin!(self.create(&snapshot));
         let may_end_early = job.is_group && self.image.is_fixed_once_listed();
         let fixed = async {
             tokio::select! {
@@ -317,13 +324,13 @@ impl Steps {
         let in_time = timeout_at(deadline, fixed).await;
         drop(hold);
         let result = match in_time {
-            Ok(Some(created)) => created.map_err(|error| error.to_string()),
-            Ok(None) => create.await.map_err(|error| error.to_string()),
+            Ok(Some(created)) => created,
+            Ok(None) => create.await,
             Err(_) => match create.await {
                 Ok(()) if job.is_group => {
                     Err(format!("Ceph did not complete the snapshot within the hold of {bound:?}"))
                 }
-                created => created.map_err(|error| error.to_string()),
+                created => created,
             },
         };
         let result = async {
@@ -346,6 +353,18 @@ impl Steps {
             Err(why) => warn!(snapshot, "snapshot failed: {why}"),
         }
         job.finish(result);
+    }
+
+    /// Creates the snapshot. librbd passes a refusal on as EBUSY, so its reason is looked up.
+    async fn create(&self, snapshot: &str) -> Result<(), String> {
+        self.image.create(snapshot).await.map_err(|error| {
+            let refusal = self.image.refusals().and_then(|refusals| *refusals.borrow());
+            match refusal.filter(|_| error.errno() == Errno::EBUSY) {
+                Some(SnapshotRefusal::Erase) => BEING_ERASED.to_owned(),
+                Some(refusal) => format!("{REFUSED}{refusal}"),
+                None => error.to_string(),
+            }
+        })
     }
 
     /// Waits until the header lists a snapshot that is being created. Its content is then fixed: librbd blocks writes

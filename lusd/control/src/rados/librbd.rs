@@ -466,7 +466,7 @@ impl ImageSnapshots for CephSnapshots {
         }))
     }
 
-    fn refusals(&self) -> Option<tokio::sync::watch::Receiver<bool>> {
+    fn refusals(&self) -> Option<tokio::sync::watch::Receiver<Option<lusd_ceph::SnapshotRefusal>>> {
         self.image.snapshot_refusals()
     }
 

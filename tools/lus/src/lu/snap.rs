@@ -1,6 +1,8 @@
 //! `lus lu snap ...`: snapshots of an LU's image.
 
 mod list;
+pub(super) mod patience;
+mod readers;
 
 use lus_map::SnapshotScope;
 use lus_map::snapshot_set::SnapshotSet;
@@ -8,8 +10,9 @@ use lus_map::snapshot_set::SnapshotSet;
 use clap::{Args, Subcommand};
 use lus_map::advice::printable;
 use lus_map::{LuName, Timestamp, command};
-use lusd_ceph::{Errno, ImageSnapshot, MigrationState, OpenMode, SnapshotEntry};
+use lusd_ceph::{Errno, ImageSnapshot, MigrationState, OpenMode, SnapshotEntry, SnapshotRefusal};
 
+use self::patience::Patience;
 use super::disk::Disk;
 use super::hold::{self, HOLD_EXAMPLES, Tag};
 use super::resync::Cause;
@@ -27,12 +30,15 @@ const CREATE_EXAMPLES: &str = "Examples:\
  \n\nIf the snapshot exists, the command succeeds and leaves its older data. A script that may roll back to it should pass \
  --fail-if-exists.\
  \n\nHosts can keep using the disk. The snapshot contains all completed writes, but no data that is still in the \
- hosts' caches. For a clean file system, freeze it first (fsfreeze).";
+ hosts' caches. For a clean file system, freeze it first (fsfreeze).\
+ \n\nIf the owner refuses the snapshot, as behind slow writes, the command retries for two minutes, and then fails with EBUSY.";
 
 const RM_EXAMPLES: &str = "Examples:\
  \n    lus lu snap rm rbd/web1 monday\
  \n    lus lu snap rm rbd/web1@monday\
  \n\nA snapshot that has clones cannot be removed. Flatten the clones first with `lus lu flatten`.\
+ \n\nThe command waits up to 200 s while another Ceph client has the image open, or has read it in the last three minutes. \
+ --yes-i-really-mean-it skips that wait.\
  \n\nIf the other site of a mirrored disk lacks the snapshot, the command takes a mirror snapshot and waits up to two minutes \
  for its transfer.";
 
@@ -50,7 +56,7 @@ const ROLLBACK_EXAMPLES: &str = "Examples:\
 /// The flag that removes a snapshot which rbd-mirror still needs.
 #[derive(Debug, Clone, Copy, Args)]
 pub(crate) struct IgnoreMirror {
-    /// Do not wait for rbd-mirror; if it needs the snapshot, replace the copy of the mirrored disk with a new one
+    /// Do not wait for readers or for rbd-mirror; if rbd-mirror needs the snapshot, replace the copy of the mirrored disk with a new one
     #[arg(long = "yes-i-really-mean-it")]
     pub(super) yes: bool,
 }
@@ -201,17 +207,14 @@ impl Disk {
     ///
     /// # Errors
     /// EROFS if the holder of the image's lock rejects the request; EBUSY if the image is half rolled back or half
-    /// erased, or has grown during an unfinished migration.
+    /// erased, if it has grown during an unfinished migration, or if the owner keeps refusing the snapshot.
     pub(super) async fn create(&self, session: &Session, name: &str) -> Result<Reply> {
         let spec = &self.spec;
-        let created = async || {
-            self.remove_if_half_erased(session, name).await?;
-            Ok::<_, Failure>(creation(false, format!("snapshot '{spec}@{name}' created")))
-        };
+        let created = || creation(false, format!("snapshot '{spec}@{name}' created"));
         let found = async || {
             let made = Timestamp(self.snapshot(name).await?.created_us);
             Ok(match session.is_repeated() {
-                true => created().await?,
+                true => created(),
                 false => creation(true, format!("snapshot '{spec}@{name}' already exists, made {made}")),
             })
         };
@@ -227,34 +230,24 @@ impl Disk {
         self.check_not_grown_in_migration().await?;
         // In a full pool, librbd would take the snapshot and mark its object map as invalid.
         self.pool.require_room().await?;
-        let made =
-            self.with(OpenMode::ReadWrite, async |image| Ok(image.create_snapshot(name).await)).await?;
-        match made {
-            Ok(()) => created().await,
-            Err(error) if error.is_exists() => found().await,
-            Err(error) => Err(self.refused(error)),
+        self.pool.rewind_access_time(&self.image_id).await?;
+        let patience = Patience::new();
+        loop {
+            match self.with(OpenMode::ReadWrite, async |image| Ok(image.create_snapshot(name).await)).await? {
+                Ok(()) => return Ok(created()),
+                Err(error) if error.is_exists() => return found().await,
+                Err(error) if error.errno() != Errno::EBUSY => return Err(self.refused(error)),
+                Err(_) => {}
+            }
+            // librbd passes on only the errno, so the cause is looked for again. An erase can last for hours.
+            marks::check_not_erasing(self).await?;
+            let silent = self.pool.silent_watcher(&self.image_id).await?;
+            let cause = silent.map_or(SnapshotRefusal::SlowWrites, SnapshotRefusal::SilentWatcher);
+            let why = format!("the owner of {spec} refused the snapshot, because {cause}");
+            if !patience.wait(&why).await {
+                return Err(Failure::new(Errno::EBUSY, why));
+            }
         }
-    }
-
-    /// Removes a snapshot that this command has just taken, and fails, if a host has begun an erase meanwhile.
-    async fn remove_if_half_erased(&self, session: &Session, name: &str) -> Result<()> {
-        let entries = self.pool.snapshot_entries(&self.image_id).await?;
-        let Some(entry) = entries.iter().find(|entry| entry.is_named(name)) else { return Ok(()) };
-        if !self.pool.is_erased_since(&self.image_id, entry.id).await? {
-            return Ok(());
-        }
-        let spec = &self.spec;
-        let outcome = match self.remove(session, name, false).await {
-            Ok(_) => "it was removed".to_owned(),
-            Err(left) => format!(
-                "it cannot be removed now ({}); later: {}",
-                left.message,
-                command!("lus lu snap rm {} {}", spec, name)
-            ),
-        };
-        let why =
-            format!("a host began to erase {spec}, so snapshot {spec}@{name} may be half erased; {outcome}");
-        Err(Failure::new(Errno::EBUSY, why))
     }
 
     /// Fails if the image has grown during an unfinished migration. A snapshot would then be unreadable: librbd reads
@@ -278,7 +271,7 @@ impl Disk {
     /// Removes a snapshot.
     ///
     /// # Errors
-    /// ENOENT; EBUSY if it has clones or is protected, or, without `force`, if rbd-mirror still needs it.
+    /// ENOENT; EBUSY if it has clones or is protected, or, without `force`, if rbd-mirror or a reader still needs it.
     pub(super) async fn remove(&self, session: &Session, name: &str, force: bool) -> Result<Reply> {
         match self.snapshot(name).await {
             Ok(found) => self.remove_all(session, &[found], |_| false, force).await?,
@@ -314,6 +307,7 @@ impl Disk {
         }
         if !force {
             self.check_mirror_runs(&entries).await?;
+            self.until_unread(session, &entries).await?;
         }
         session.claimed()?;
         if force {

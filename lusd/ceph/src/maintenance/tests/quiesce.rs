@@ -1,5 +1,5 @@
 //! What a snapshot waits for, and how long it holds new writes. A quiesce runs on a thread, so each of its timeouts is
-//! either zero or never reached.
+//! either reached by a wait that cannot end, or never.
 
 use tokio::runtime::{Builder, Runtime};
 
@@ -8,15 +8,17 @@ use super::*;
 const ZERO: Duration = Duration::ZERO;
 const NEVER: Duration = Duration::from_secs(600);
 const PATIENT: Timeouts = Timeouts {
+    watchers: NEVER,
     flush: NEVER,
     hold: NEVER,
+    slack: NEVER,
     unquiesce: NEVER,
+    lost_watch: NEVER,
     announcement: NEVER,
     notice: NEVER,
-    sequence: NEVER,
 };
 /// The calls of a successful quiesce.
-const QUIESCED: [&str; 3] = ["read sequence", "flush", "answer 0"];
+const QUIESCED: [&str; 4] = ["probe", "flush", "read mark", "answer 0"];
 const BUSY: &str = "answer -16";
 
 /// An owner that has the lock.
@@ -61,7 +63,7 @@ fn write_at_flush(watch: &Arc<HeaderWatch<Fake>>) {
 /// Sends the end of the snapshot, and expects that it releases one write.
 #[track_caller]
 fn end_and_expect_write(ceph: &Fake) {
-    ceph.request(UNQUIESCE, CLIENT);
+    ceph.report(UNQUIESCE, CLIENT);
     let mut state = ceph.state();
     ceph.0.logged.wait_while_for(&mut state, |state| state.log.len() < 2, LONG);
     // Two threads log these.
@@ -69,135 +71,162 @@ fn end_and_expect_write(ceph: &Fake) {
     assert_eq!(std::mem::take(&mut state.log), ["ack", "write"]);
 }
 
-#[test]
-fn handle_without_the_lock_does_not_flush() {
-    let Fixture { ceph, watch, .. } = &Fixture::without_lock(PATIENT);
-    watch.quiesces.refused.send_replace(true);
-    ceph.request(QUIESCE, CLIENT);
-    ceph.expect(&["ack"]);
-    assert!(!*watch.quiesces.refused.borrow());
+/// Completes the newest flush that waits.
+fn complete_flush(ceph: &Fake) {
+    ceph.state().flushes.as_mut().unwrap().pop().unwrap().send(()).unwrap();
+}
+
+fn refusal(watch: &HeaderWatch<Fake>) -> Option<SnapshotRefusal> {
+    *watch.quiesces.refusal.borrow()
 }
 
 #[test]
-fn writes_are_held_from_before_the_flush_until_the_snapshot_ends() {
-    let Fixture { ceph, watch, .. } = &Fixture::new(PATIENT);
-    write_at_flush(watch);
-    ceph.request(QUIESCE, CLIENT);
-    ceph.expect(&QUIESCED);
-    assert!(ceph.state().is_taking_snapshot && !*watch.quiesces.refused.borrow());
-    ceph.request(UNQUIESCE, OTHER_CLIENT);
+fn quiesce_is_only_acknowledged_without_the_lock_or_from_another_client() {
+    let Fixture { ceph, watch, .. } = &Fixture::without_lock(PATIENT);
+    ceph.report(QUIESCE, CLIENT);
     ceph.expect(&["ack"]);
-    assert!(ceph.state().is_taking_snapshot && watch.hold.is_active());
+    watch.quiesces.enable_flush();
+    ceph.request(QUIESCE, CLIENT);
+    ceph.expect(&["ack"]);
+}
+
+#[test]
+fn writes_are_held_from_before_the_flush_until_the_snapshot_ends_however_long_it_takes() {
+    let timeout = Duration::from_secs(2);
+    let Fixture { ceph, watch, .. } = &Fixture::new(Timeouts { hold: timeout, flush: timeout, ..PATIENT });
+    write_at_flush(watch);
+    ceph.report(QUIESCE, CLIENT);
+    ceph.expect(&QUIESCED);
+    ceph.0.logged.wait_for(&mut ceph.state(), timeout);
+    ceph.report(UNQUIESCE, OTHER_CLIENT);
+    ceph.expect(&["ack"]);
+    assert!(ceph.state().is_taking_snapshot && watch.hold.admit().is_none() && refusal(watch).is_none());
     end_and_expect_write(ceph);
     assert!(!ceph.state().is_taking_snapshot);
 }
 
 #[test]
 fn snapshot_is_refused_while_an_earlier_write_is_in_preparation_in_flight_or_unchecked() {
-    for state in ["in preparation", "in flight", "unchecked", "complete"] {
-        let Fixture { ceph, watch, .. } = &Fixture::new(Timeouts { flush: ZERO, ..PATIENT });
+    for state in ["in preparation", "in flight", "unchecked"] {
+        let Fixture { ceph, watch, .. } = &Fixture::new(Timeouts { flush: ZERO, hold: ZERO, ..PATIENT });
         let _prepared = (state == "in preparation").then(|| ceph.0.unsubmitted.writes.begin());
         ceph.state().flushes = (state == "in flight").then(Vec::new);
         let _unchecked = (state == "unchecked").then(|| watch.rebuilds.prepare_check());
-        ceph.request(QUIESCE, CLIENT);
-        ceph.expect(match state {
-            "in preparation" => &["read sequence", BUSY],
-            "complete" => &QUIESCED,
-            _ => &["read sequence", "flush", BUSY],
+        ceph.report(QUIESCE, CLIENT);
+        ceph.expect(if state == "in preparation" {
+            &["probe", BUSY]
+        } else {
+            &["probe", "flush", "flush", BUSY]
         });
-        assert_eq!(*watch.quiesces.refused.borrow(), state != "complete");
+        assert!(refusal(watch) == Some(SnapshotRefusal::SlowWrites) && watch.hold.admit().is_some());
     }
 }
 
 #[test]
-fn snapshot_fails_if_its_flush_cannot_be_submitted() {
+fn snapshot_is_refused_during_an_erase_or_if_a_check_fails() {
+    let Fixture { ceph, watch, .. } = &Fixture::new(PATIENT);
+    ceph.state().is_erasing = true;
+    write_at_flush(watch);
+    ceph.report(QUIESCE, CLIENT);
+    ceph.expect(&["probe", "flush", "read mark", "write", BUSY]);
+    assert_eq!(refusal(watch), Some(SnapshotRefusal::Erase));
+
+    for (call, log) in [
+        ("probe", &["probe", BUSY][..]),
+        ("flush", &["probe", "flush", "flush", BUSY]),
+        ("read mark", &["probe", "flush", "read mark", "flush", "read mark", BUSY]),
+    ] {
+        let Fixture { ceph, watch, .. } = &Fixture::new(PATIENT);
+        (0..2).for_each(|_| ceph.fail(call, Errno::EIO));
+        ceph.report(QUIESCE, CLIENT);
+        ceph.expect(log);
+        assert_eq!(refusal(watch), Some(SnapshotRefusal::Unchecked));
+    }
+}
+
+#[test]
+fn snapshot_waits_for_a_silent_watcher_before_it_holds_writes() {
     let Fixture { ceph, .. } = &Fixture::new(PATIENT);
-    ceph.fail("flush", Errno::EINVAL);
-    ceph.request(QUIESCE, CLIENT);
-    ceph.expect(&["read sequence", "flush", "answer -22"]);
+    ceph.state().silent_probes = 2;
+    ceph.report(QUIESCE, CLIENT);
+    ceph.expect(&[&["probe"; 2][..], &QUIESCED].concat());
+}
+
+#[test]
+fn mirror_is_checked_only_from_a_request_for_a_mirror_snapshot_until_its_completion() {
+    let Fixture { ceph, watch, .. } = &Fixture::new(PATIENT);
+    ceph.state().mirror_refusal = Some(SnapshotRefusal::Backlog);
+    let (name, namespace) = ([0; 4], [1, 1, 4, 0, 0, 0, 3, 0, 0, 0]);
+    let id = [CLIENT, 0, 0].map(u64::to_le_bytes).concat();
+    let body = [&CREATE_SNAPSHOT.to_le_bytes()[..], &name, &namespace, &id].concat();
+    ceph.deliver(CLIENT, [&[7, 1][..], &(body.len() as u32).to_le_bytes(), &body].concat());
+    ceph.report(QUIESCE, OWNER);
+    ceph.expect(&["ack", "probe", "check mirror", BUSY]);
+    assert_eq!(refusal(watch), Some(SnapshotRefusal::Backlog));
+    ceph.report(UNQUIESCE, OWNER);
+    ceph.send_with(OWNER, COMPLETE, CLIENT, -libc::EBUSY);
+    ceph.expect(&["ack", "ack"]);
+    ceph.report(QUIESCE, OTHER_CLIENT);
+    ceph.expect(&QUIESCED);
 }
 
 #[test]
 fn repeated_quiesce_is_acknowledged_only_with_its_result() {
-    let Fixture { ceph, .. } = &Fixture::new(PATIENT);
-    ceph.state().flushes = Some(Vec::new());
-    ceph.request(QUIESCE, CLIENT);
-    ceph.expect(&["read sequence", "flush"]);
-    ceph.request(QUIESCE, CLIENT);
-    ceph.expect(&[]);
-    ceph.state().flushes.take().unwrap()[0].send(()).unwrap();
-    ceph.expect(&["answer 0"]);
-    ceph.request(QUIESCE, CLIENT);
-    ceph.expect(&["answer 0"]);
-
-    let Fixture { ceph, .. } = &Fixture::new(Timeouts { flush: ZERO, ..PATIENT });
-    let _prepared = ceph.0.unsubmitted.writes.begin();
-    ceph.request(QUIESCE, CLIENT);
-    ceph.expect(&["read sequence", BUSY]);
-    ceph.request(QUIESCE, CLIENT);
-    ceph.expect(&[BUSY]);
+    for (is_erasing, answer) in [(false, "answer 0"), (true, BUSY)] {
+        let Fixture { ceph, .. } = &Fixture::new(PATIENT);
+        ceph.state().flushes = Some(Vec::new());
+        ceph.state().is_erasing = is_erasing;
+        ceph.report(QUIESCE, CLIENT);
+        ceph.expect(&["probe", "flush"]);
+        ceph.report(QUIESCE, CLIENT);
+        ceph.expect(&[]);
+        complete_flush(ceph);
+        ceph.expect(&["read mark", answer]);
+        ceph.report(QUIESCE, CLIENT);
+        ceph.expect(&[answer]);
+    }
 }
 
 #[test]
-fn slow_flush_releases_new_writes_and_still_delays_the_snapshot() {
+fn slow_flush_releases_new_writes_and_the_snapshot_follows_a_second_hold() {
     let Fixture { ceph, watch, .. } = &Fixture::new(Timeouts { hold: ZERO, ..PATIENT });
     ceph.state().flushes = Some(Vec::new());
     write_at_flush(watch);
-    ceph.request(QUIESCE, CLIENT);
-    ceph.expect(&["read sequence", "flush", "write"]);
-    ceph.state().flushes.take().unwrap()[0].send(()).unwrap();
-    ceph.expect(&["answer 0"]);
-}
-
-#[test]
-fn slow_snapshot_holds_writes_only_while_a_refresh_may_overlap_its_entry() {
-    let Fixture { ceph, watch, .. } = &Fixture::new(Timeouts { hold: ZERO, ..PATIENT });
+    ceph.report(QUIESCE, CLIENT);
+    ceph.expect(&["probe", "flush", "write", "flush"]);
     write_at_flush(watch);
-    ceph.request(QUIESCE, CLIENT);
-    ceph.expect(&["read sequence", "flush", "answer 0", "write"]);
-    watch.hold.note_announcement();
-    write(watch);
-    ceph.expect(&[]);
-    watch.clone().note_refresh(1);
-    ceph.expect(&["read sequence", "write"]);
-}
-
-#[test]
-fn no_refresh_counts_as_harmless_if_the_header_has_no_snapshot_sequence() {
-    let Fixture { ceph, watch, .. } = &Fixture::new(Timeouts { hold: ZERO, announcement: ZERO, ..PATIENT });
-    ceph.state().snapshots = vec![u64::MAX];
-    write_at_flush(watch);
-    ceph.request(QUIESCE, CLIENT);
-    ceph.expect(&["read sequence", "flush", "answer 0", "write"]);
-    watch.hold.note_announcement();
-    watch.hold.note_refresh(1, u64::MAX);
-    assert!(watch.hold.is_active());
+    complete_flush(ceph);
+    ceph.expect(&["read mark", "flush"]);
+    complete_flush(ceph);
+    ceph.expect(&["read mark", "answer 0"]);
+    end_and_expect_write(ceph);
 }
 
 #[test]
 fn writes_wait_for_a_new_announcement_if_a_refresh_may_have_overlapped_the_snapshot() {
-    // Without an end, the requester has died.
-    let Fixture { ceph, watch, .. } = &Fixture::new(Timeouts { hold: ZERO, unquiesce: ZERO, ..PATIENT });
+    // The end of the quiesce is lost.
+    let Fixture { ceph, watch, .. } = &Fixture::new(Timeouts { unquiesce: ZERO, ..PATIENT });
     let owner = watch.clone();
     ceph.state().on_flush = Some(Box::new(move || {
         owner.hold.note_announcement();
         write(&owner);
     }));
-    ceph.request(QUIESCE, CLIENT);
-    ceph.expect(&["read sequence", "flush", "answer 0", "announce"]);
+    ceph.report(QUIESCE, CLIENT);
+    ceph.expect(&[&QUIESCED[..], &["announce"]].concat());
     watch.hold.note_announcement();
     ceph.expect(&["write"]);
     // The old answer does not cover that write.
-    ceph.request(QUIESCE, CLIENT);
+    ceph.report(QUIESCE, CLIENT);
     ceph.expect(&QUIESCED);
 }
 
 #[test]
 fn lost_watch_and_close_release_the_held_writes() {
     for is_closed in [false, true] {
-        let Fixture { ceph, watch, .. } = &Fixture::new(PATIENT);
+        let lost_watch = if is_closed { NEVER } else { ZERO };
+        let Fixture { ceph, watch, .. } = &Fixture::new(Timeouts { lost_watch, ..PATIENT });
         write_at_flush(watch);
-        ceph.request(QUIESCE, CLIENT);
+        ceph.report(QUIESCE, CLIENT);
         ceph.expect(&QUIESCED);
         if is_closed {
             watch.close();
@@ -214,15 +243,15 @@ fn lost_watch_and_close_release_the_held_writes() {
 fn second_snapshot_flushes_after_the_writes_that_the_first_has_held() {
     let Fixture { ceph, watch, .. } = &Fixture::new(PATIENT);
     write_at_flush(watch);
-    ceph.request(QUIESCE, CLIENT);
+    ceph.report(QUIESCE, CLIENT);
     ceph.expect(&QUIESCED);
-    ceph.request(QUIESCE, OTHER_CLIENT);
+    ceph.report(QUIESCE, OTHER_CLIENT);
     ceph.expect_silence();
     let stall = ceph.0.stall.blocking_lock();
     end_and_expect_write(ceph);
     drop(stall);
     ceph.expect(&QUIESCED);
-    assert!(ceph.state().is_taking_snapshot && watch.hold.is_active());
+    assert!(ceph.state().is_taking_snapshot && watch.hold.admit().is_none());
 }
 
 #[test]
@@ -230,9 +259,9 @@ fn snapshot_waits_until_its_notice_is_dropped() {
     let Fixture { ceph, watch, .. } = &Fixture::new(PATIENT);
     let (sender, mut notices) = tokio::sync::mpsc::channel(1);
     *watch.quiesces.notices.lock() = Some(sender);
-    ceph.request(QUIESCE, CLIENT);
-    ceph.expect(&["read sequence", "flush"]);
+    ceph.report(QUIESCE, CLIENT);
+    ceph.expect(&["probe"]);
     ceph.expect_silence();
     drop(notices.try_recv().unwrap());
-    ceph.expect(&["answer 0"]);
+    ceph.expect(&QUIESCED[1..]);
 }

@@ -34,6 +34,16 @@ async fn panic_in_a_scheduled_snapshot_run_affects_neither_other_nor_later_runs(
 
 const HOUR_US: u64 = 3_600_000_000;
 
+#[tokio::test]
+async fn overdue_schedule_waits_for_others_only_if_they_run_and_it_does_not() {
+    let [db, mail] = ["group:db", "group:mail"].map(|scope| run_of(&scope.parse().unwrap()));
+    let mut running = Running::default();
+    assert!(running.cause_of_delay(&db.schedule).starts_with("its run has not finished"));
+    running.start(db.schedule.scope.clone(), db.clone(), |_| std::future::pending());
+    assert!(running.cause_of_delay(&db.schedule).starts_with("its run has not finished"));
+    assert!(running.cause_of_delay(&mail.schedule).starts_with("it waits for other schedules"));
+}
+
 fn store() -> MapStore {
     MapStore::with_objects(Arc::new(Memory::default()), "client.test", uuid::Uuid::nil().to_string())
 }

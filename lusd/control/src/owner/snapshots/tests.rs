@@ -66,7 +66,7 @@ impl ImageSnapshots for Image {
         Box::pin(async { Ok(None) })
     }
 
-    fn refusals(&self) -> Option<watch::Receiver<bool>> {
+    fn refusals(&self) -> Option<watch::Receiver<Option<SnapshotRefusal>>> {
         None
     }
 

@@ -6,10 +6,11 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use lus_map::change::disk_group;
+use lus_map::request::REFUSED;
 use lus_map::snapshot_set::{SET_NAME_BYTES_MAX, SetState, SnapshotSet, is_set_name};
 use lus_map::{DiskGroup, GroupName, LuId, LusMap, Refusal, SnapshotScope, command};
-use lus_map_store::{NewSet, SnapshotError};
-use lusd_ceph::Errno;
+use lus_map_store::{NewSet, SnapshotError, TakenSet};
+use lusd_ceph::{Errno, SnapshotRefusal};
 use serde_json::{Value, json};
 
 use crate::cli::error::{Failure, Kind, Result};
@@ -20,6 +21,7 @@ use crate::cli::table::{Align, Column, table};
 use crate::cluster::session::Session;
 use crate::lu::disk::Disk;
 use crate::lu::hold::{HOLD_EXAMPLES, Tag};
+use crate::lu::snap::patience::Patience;
 use crate::lu::snap::{IgnoreMirror, SnapCommand};
 use crate::lu::{LuCommand, resync, rollback};
 
@@ -27,6 +29,8 @@ use crate::lu::{LuCommand, resync, rollback};
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the command looks for a full pool after a snapshot has failed.
 const FULL_POOL_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long the command looks for a silent watcher before an attempt. Finding one takes 5 s.
+const WATCHERS_TIMEOUT: Duration = Duration::from_secs(8);
 
 const CREATE_EXAMPLES: &str = "Examples:\
  \n    lus lu group snap create db monday\
@@ -247,7 +251,7 @@ async fn create(session: &Session, name: &GroupName, snapshot: &str) -> Result<R
     require_claimed(session, &map, &group)?;
     let scope = SnapshotScope::Group(name.clone());
     let new = NewSet { scope, name: snapshot.to_owned(), schedule: None, cleanup_timeout: CLEANUP_TIMEOUT };
-    match session.store().take_snapshot(&map, new).await {
+    match take_patiently(session, &map, &group, new).await {
         Ok(taken) => {
             let (disks, pause) = (count(taken.set.members.len(), "logical unit"), taken.pause.as_secs_f64());
             Ok(done(
@@ -266,6 +270,44 @@ async fn create(session: &Session, name: &GroupName, snapshot: &str) -> Result<R
             Err(Failure::new(errno, format!("snapshot {name}@{snapshot} was not created: {why}")))
         }
     }
+}
+
+/// Takes the snapshot, and repeats that while an owner refuses it for a cause that can pass.
+async fn take_patiently(
+    session: &Session,
+    map: &LusMap,
+    group: &DiskGroup,
+    new: NewSet,
+) -> std::result::Result<TakenSet, SnapshotError> {
+    let patience = Patience::new();
+    loop {
+        // An owner waits for a silent watcher, which would use up the hold of all members.
+        let error = match tokio::time::timeout(WATCHERS_TIMEOUT, silent_watcher(session, group)).await {
+            Ok(Some(error)) => error,
+            _ => match session.store().take_snapshot(map, new.clone()).await {
+                Err(SnapshotError::Member { lu, why }) if why.contains(REFUSED) => {
+                    SnapshotError::Member { lu, why }
+                }
+                result => return result,
+            },
+        };
+        if !patience.wait(&error).await {
+            return Err(error);
+        }
+    }
+}
+
+/// Returns the error for a member that has a watcher which does not answer.
+async fn silent_watcher(session: &Session, group: &DiskGroup) -> Option<SnapshotError> {
+    for id in &group.members {
+        if let Ok(disk) = Disk::of_id(session, id).await
+            && let Ok(Some(client)) = disk.pool.silent_watcher(&disk.image_id).await
+        {
+            let why = SnapshotRefusal::SilentWatcher(client).to_string();
+            return Some(SnapshotError::Member { lu: disk.lu.name().to_string(), why });
+        }
+    }
+    None
 }
 
 /// Returns the error for a member's pool that is full. The owners refuse snapshots there.
@@ -332,6 +374,7 @@ async fn remove_sets(
             let Ok(mut entries) = disk.pool.snapshot_entries(&disk.image_id).await else { continue };
             entries.retain(|entry| names.contains(&entry.name));
             disk.check_mirror_runs(&entries).await?;
+            disk.until_unread(session, &entries).await?;
         }
     }
     let catalog = session.store().snapshots();
