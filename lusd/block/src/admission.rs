@@ -117,6 +117,18 @@ impl Usage {
         !self.total_fits(0, LARGE_BUFFER_SIXTEENTHS)
     }
 
+    /// Returns true if the sixteenth that large buffers leave to backlog is too small for a copy with chunks of `bytes`. The
+    /// copy's writes then get their backlog beyond the limits, and its reads wait instead.
+    #[inline]
+    pub fn is_small_for_copy(&self, bytes: usize) -> bool {
+        self.sixteenths(1) < 2 * bytes
+    }
+
+    /// Returns true if a copy must not read `bytes` until some backlog has drained.
+    pub fn delays_copy_read(&self, bytes: usize) -> bool {
+        self.is_small_for_copy(bytes) && (self.available == 0 || self.backlog > 0 && self.is_tight())
+    }
+
     /// Returns true if the connection has a deep queue of writes that wait for their buffers.
     #[inline]
     pub fn has_deep_queue(&self) -> bool {

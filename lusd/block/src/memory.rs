@@ -338,6 +338,13 @@ impl Share {
         Some(Charge { share: self.clone(), bytes, reserve: true, account: Account::Buffer })
     }
 
+    /// Takes backlog beyond all limits, for data that the caller moves out of a buffer with a charge of its own.
+    pub fn take_over_backlog(self: &Arc<Self>, bytes: usize) -> Charge {
+        self.daemon.used.fetch_add(bytes, SeqCst);
+        self.count(Account::Backlog, bytes);
+        Charge { share: self.clone(), bytes, reserve: false, account: Account::Backlog }
+    }
+
     /// Returns a quarter of the connection's limit for this Ceph pool.
     pub fn ample_bytes(&self) -> usize {
         self.limit / 4

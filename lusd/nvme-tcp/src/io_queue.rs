@@ -141,7 +141,7 @@ impl IoQueue {
         let target = target.filter(|target| !path.lacks_tls(target)).ok_or(Disconnect::NoAccess)?;
         let has_copy = target.subsystem.as_ref().is_some_and(|subsystem| subsystem.has_copy);
         // A chunk's write needs memory while its read still holds some. Admission keeps reads out of the last 32nd of the
-        // daemon's memory, so a chunk must fit into that. The smallest one does not in a very small daemon (doc/limits.md).
+        // daemon's memory, so a chunk should fit into that. For a very small daemon, see `Usage::is_small_for_copy`.
         let buffers = &self.service.buffers;
         proto.allow_copy(has_copy, buffers.connection.min(buffers.total / 32));
         self.namespaces = target

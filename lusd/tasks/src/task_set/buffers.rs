@@ -65,9 +65,24 @@ impl Tasks {
         if task.charge.is_some() {
             return Err(Wait::Memory);
         }
-        let charge = self.try_charge_buffer(task, &cx.memory.of(task.unit.data_pool()), cx);
+        let share = cx.memory.of(task.unit.data_pool());
+        if self.is_delayed_copy_read(task, &share) {
+            return Err(Wait::Memory);
+        }
+        let charge = self.try_charge_buffer(task, &share, cx);
         task.add_charge(charge.ok_or(Wait::Memory)?);
         Ok(())
+    }
+
+    /// Returns true for a step of an NVMe Copy on the host's own connection, whose queue keeps the data between the steps.
+    #[inline]
+    fn is_queued_copy(&self, task: &Task) -> bool {
+        task.is_copy_step && self.nexus.faces_host()
+    }
+
+    #[inline]
+    fn is_delayed_copy_read(&self, task: &Task, share: &Share) -> bool {
+        self.is_queued_copy(task) && task.write_len == 0 && share.usage().delays_copy_read(task.missing)
     }
 
     /// Reserves all memory that a task lacks.
@@ -112,6 +127,13 @@ impl Tasks {
     ) -> Result<Charge, Halt> {
         self.window.record_use(task.lun);
         let (bytes, (disk, _)) = (task.unsolicited_bytes(), self.classify(task, cx));
+        // The copies' reads may hold all memory, and only this write can free some.
+        if self.is_queued_copy(task)
+            && matches!(disk, Disk::Ready | Disk::Unserved)
+            && share.usage().is_small_for_copy(bytes)
+        {
+            return Ok(share.take_over_backlog(bytes));
+        }
         let need = |may_pause| Need::Backlog { bytes, may_pause };
         match share.charge(need(false), disk).or_else(|_| share.charge(need(self.may_pause(task, cx)), disk))
         {
@@ -224,6 +246,10 @@ impl Tasks {
                 Some(charge) => charge.share().clone(),
                 None => cx.memory.of(task.unit.data_pool()).clone(),
             };
+            if self.is_delayed_copy_read(task, &share) {
+                self.table.lacks_memory = true;
+                continue;
+            }
             let more = self.try_charge_buffer(task, &share, cx).or_else(|| {
                 if self.may_use_reserve(task, cx) { share.try_reserve(task.missing) } else { None }
             });

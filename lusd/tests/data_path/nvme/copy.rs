@@ -150,8 +150,16 @@ fn large_copies_complete_in_a_daemon_with_little_memory() {
 }
 
 #[test]
-fn copies_of_many_queues_complete_in_a_daemon_with_64_mib() {
-    let mut fabric = Fabric::with_limits(|limits| limits.buffers.total = 64 << 20);
+fn copies_of_many_queues_complete_in_a_daemon_with_little_memory() {
+    for total in [8 << 20, 24 << 20, 64 << 20] {
+        copy_with_many_queues(total);
+    }
+}
+
+fn copy_with_many_queues(total: usize) {
+    let mut fabric = Fabric::with_limits(|limits| {
+        (limits.buffers.total, limits.buffers.connection) = (total, total.min(32 << 20));
+    });
     fabric.has_copy = true;
     fabric.publish(|_| {});
     for (daemon, seed) in [(OWNER, 1), (FORWARDER, 2)] {
@@ -165,7 +173,7 @@ fn copies_of_many_queues_complete_in_a_daemon_with_64_mib() {
                 let data = &data;
                 scope.spawn(move || {
                     let status = host.run(Request::copy(1, lba, &[(2, 0, 2 * MIB)])).status;
-                    assert_eq!(status, 0, "at daemon {daemon}: {refusals:?}");
+                    assert_eq!(status, 0, "at daemon {daemon} with {total} bytes: {refusals:?}");
                     assert_holds(&mut host, lba, data);
                 });
             }
