@@ -12,7 +12,7 @@
 use std::time::Duration;
 
 use tokio::sync::Notify;
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 
 /// The delay before a request's first probe. It doubles with each further probe.
 const FIRST_DELAY: Duration = Duration::from_secs(2);
@@ -24,8 +24,8 @@ const STEADY_DELAY_MAX: Duration = Duration::from_secs(8);
 /// The time between the two probes that must overtake a request. The first reply brings the OSD's map, with which
 /// librados may resend the request itself.
 const SETTLE_TIME: Duration = Duration::from_millis(500);
-/// How long the first attempt of a read without probes may take.
-const FIRST_ATTEMPT: Duration = Duration::from_secs(10);
+/// How long an OSD may keep the first attempt of a listing.
+const FIRST_LISTING_TIME: Duration = Duration::from_secs(4);
 
 /// When a request is probed.
 #[derive(Clone, Copy, Debug, Default)]
@@ -80,6 +80,24 @@ impl DropDetector {
         }
     }
 
+    /// Repeats `list` until it is answered. `probe` returns whether the pool's placement groups have answered.
+    ///
+    /// An abandoned listing keeps its thread, so a stall must not cause further attempts. Probes are not ordered behind a
+    /// listing, so each attempt may take twice as long as the last, and a slow one still ends.
+    pub(crate) async fn until_listed<F: Future, P: Future<Output = bool>>(
+        &self,
+        list: impl Fn() -> F,
+        probe: impl Fn() -> P,
+    ) -> F::Output {
+        let mut time = FIRST_LISTING_TIME;
+        loop {
+            if let Some(result) = self.unless_dropped(list(), Probing::After(time), &probe).await {
+                return result;
+            }
+            time *= 2;
+        }
+    }
+
     /// Sends probes, one at a time, until an OSD executes one. A probe can be dropped like any other request.
     async fn until_answered<P: Future<Output = bool>>(&self, probing: Probing, probe: impl Fn() -> P) {
         let mut delay = FIRST_DELAY;
@@ -104,24 +122,12 @@ impl DropDetector {
     }
 }
 
-/// Repeats a read that has no object to probe until it is answered. Each attempt may take twice as long as the last, so a
-/// slow read still ends, and a stall leaves few attempts behind.
-pub(crate) async fn until_read<F: Future>(read: impl Fn() -> F) -> F::Output {
-    let mut limit = FIRST_ATTEMPT;
-    loop {
-        if let Ok(result) = timeout(limit, read()).await {
-            return result;
-        }
-        limit *= 2;
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::cell::Cell;
     use std::future::pending;
 
-    use tokio::time::sleep_until;
+    use tokio::time::{sleep_until, timeout};
 
     use super::*;
 
@@ -145,14 +151,16 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn read_without_probes_ends_although_it_is_dropped_or_slow() {
-        let (created, attempts) = (Instant::now() + HOUR, Cell::new(0));
-        let dropped = || {
+    async fn listing_is_repeated_once_soon_after_a_long_loss_and_ends_if_it_is_slow() {
+        let (detector, created, attempts) =
+            (DropDetector::default(), Instant::now() + 50 * HOUR, Cell::new(0));
+        let list = || {
             attempts.set(attempts.get() + 1);
             probe_of_group(created)
         };
-        assert_eq!((timeout(2 * HOUR, until_read(dropped)).await, attempts.get()), (Ok(true), 10));
-        assert!(timeout(3 * HOUR, until_read(|| sleep(HOUR))).await.is_ok());
+        assert!(detector.until_listed(list, || probe_of_group(created)).await);
+        assert_eq!((attempts.get(), created.elapsed() < DELAY_MAX + 2 * FIRST_LISTING_TIME), (2, true));
+        assert!(timeout(4 * HOUR, detector.until_listed(|| sleep(HOUR), || async { true })).await.is_ok());
     }
 
     #[tokio::test(start_paused = true)]

@@ -15,7 +15,7 @@ use crate::{
     error::{check, cstring, name_cstring},
     rados::aio,
     rados::cluster::nul_separated,
-    rados::dropped::{Probing, until_read},
+    rados::dropped::{DETECTOR, Probing},
     rados::pending::Pending,
     rados::pool_limit::{Service, blocking, blocking_in},
     rados::request::{Access, READ, WRITE},
@@ -246,11 +246,11 @@ impl Pool {
     pub async fn list_objects(&self, max: usize) -> Result<Vec<String>> {
         const OP: &str = "rados_nobjects_list_open";
         let _pending = Pending::begin(OP);
-        until_read(|| {
+        let list = || {
             let inner = self.inner.clone();
             blocking_in(inner.id, OP, move || list_objects(&inner, max))
-        })
-        .await
+        };
+        DETECTOR.until_listed(list, || self.probe_placement_groups()).await
     }
 
     /// Lists the holders of the lock `name` on an object. The list is empty if the lock is free. An image's exclusive

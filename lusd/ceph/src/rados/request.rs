@@ -16,6 +16,8 @@ use crate::{Errno, Error, Pool, ReadOp, Result, WriteOp, rados::pool_limit};
 
 pub(crate) const READ: &str = "rados_read_op_operate";
 pub(crate) const WRITE: &str = "rados_write_op_operate";
+/// This many objects all but certainly reach each placement group of a small pool, such as that of the LUS map.
+const SAMPLED_OBJECTS: u32 = 256;
 
 /// How an OSD orders a request. A probe must be of the same kind: reads overtake paused and failing writes.
 #[derive(Clone, Copy)]
@@ -71,6 +73,16 @@ impl Pool {
         let call = pool_limit::blocking_with(permit, op, call);
         let result = DETECTOR.unless_dropped(call, Probing::Backoff, || self.probe(oid, access)).await;
         result.unwrap_or_else(|| Err(dropped(op, oid)))
+    }
+
+    /// Returns true once a sample of the pool's placement groups has answered. At most one probe waits in a stalled group.
+    pub(crate) async fn probe_placement_groups(&self) -> bool {
+        for number in 0..SAMPLED_OBJECTS {
+            if !self.probe(&format!("lus_probe.{number}"), Access::Read).await {
+                return false;
+            }
+        }
+        true
     }
 
     /// Sends a request that changes nothing, behind the earlier ones for `oid`. Returns true if an OSD executed it.
