@@ -40,6 +40,7 @@ use lusd_control::rados::Rados;
 use lusd_control::rados::clients::DataClient;
 use lusd_control::rados::librbd::{self, Ceph};
 use lusd_control::self_isolation::SelfIsolation;
+use lusd_control::wall_clock::WallClock;
 use lusd_nvme_tcp::ports::Ports;
 use lusd_peer::{HeartbeatThread, Peers};
 use lusd_rbd::fence_proof::LibradosProofs;
@@ -189,6 +190,7 @@ pub async fn run(
     if let Some(reason) = reason {
         if let EndReason::PoolRegained(_)
         | EndReason::Rekeyed
+        | EndReason::ClockSetBack
         | EndReason::Disconnected { can_hand_over: true } = reason
         {
             info!(%reason, "restarting");
@@ -288,6 +290,8 @@ async fn start_with_retries(
 struct Registered {
     config: Config,
     control: Cluster,
+    /// Older than all RADOS clients.
+    clock: WallClock,
     /// The same RADOS client as `control`, wrapped in the trait object that the control plane uses.
     control_client: DataClient,
     store: MapStore,
@@ -331,10 +335,23 @@ async fn register(
     listeners: Vec<TcpListener>,
 ) -> anyhow::Result<Registered> {
     let options = config.cluster_options();
-    let control = step("the monitors", connect::connect(&config, &options)).await?;
-    *connected = Some(control.clone());
-    let mut config = options::with_central(config, &control, environment, health_checks).await?;
-    let (store, map) = step("the LUS map", register::open_map(&control, &config.pool)).await?;
+    // After a power failure, NTP may correct the clock while the daemon waits for Ceph.
+    let (clock, (control, mut config, (store, map))) = loop {
+        let reach_map = async {
+            let control = step("the monitors", connect::connect(&config, &options)).await?;
+            *connected = Some(control.clone());
+            // From here on, new clients need no name server.
+            let _ = options.monitors.refresh(&control).await;
+            let config = options::with_central(config.clone(), &control, environment, health_checks).await?;
+            let opened = step("the LUS map", register::open_map(&control, &config.pool)).await?;
+            anyhow::Ok((control, config, opened))
+        };
+        let mut clock = WallClock::default();
+        tokio::select! {
+            reached = reach_map => break (clock, reached?),
+            step = clock.until_set_back() => warn!(seconds = step.as_secs(), "the clock was set back: connecting again"),
+        }
+    };
     register::check_enabled(&map)?;
     let map = match earlier.is_some_and(|earlier| earlier.has_checked_luns) {
         true => map,
@@ -358,6 +375,7 @@ async fn register(
     let bound = Bound::with_inherited(&config.portals, listeners)?;
     // Log the configuration only now, so that the failed attempts before this point do not repeat it.
     options::report(&config, health_checks);
+    limits::fit_to_open_files(&mut config.limits, process::open_files_max(), health_checks);
     info!(fsid = control.fsid(), client = %control.address(), "connected");
     // A daemon that cannot blocklist RADOS clients must not register.
     if register::has_crashed(&map, &config.id) {
@@ -377,7 +395,7 @@ async fn register(
         config.native_reads,
         config.shards,
         config.data_clients,
-        process::native_sockets_max(),
+        limits::native_sockets_max(process::open_files_max()),
     );
     native.set_paths(config.native_paths());
     // Each tick pings the watch of every open image. Unlike the map's watch, those last for 30 s by default.
@@ -419,6 +437,7 @@ async fn register(
     Ok(Registered {
         config,
         control,
+        clock,
         control_client,
         store,
         service,
@@ -442,6 +461,7 @@ async fn serve(registered: Registered, again: bool) -> anyhow::Result<Running> {
     let Registered {
         config,
         control,
+        clock,
         control_client,
         store,
         service,
@@ -512,7 +532,7 @@ async fn serve(registered: Registered, again: bool) -> anyhow::Result<Running> {
         recorder,
         config,
     };
-    running.start_reconnector(&store, again);
+    running.start_reconnector(&store, clock, again);
     let settings = LibradosSettings(running.control.clone());
     let proofs = LibradosProofs::new(
         running.control.clone(),
@@ -639,7 +659,7 @@ impl Running {
     }
 
     /// Starts the task that restarts the daemon when it needs new RADOS clients.
-    fn start_reconnector(&mut self, store: &MapStore, has_restarted: bool) {
+    fn start_reconnector(&mut self, store: &MapStore, clock: WallClock, has_restarted: bool) {
         let service = self.service.block.clone();
         let (store, me) = (store.clone(), self.plane.key().clone());
         let reconnector = Reconnector {
@@ -652,6 +672,7 @@ impl Running {
             condition: self.plane.condition(),
             turn: RollingRestart { store, me, health_checks: service.health_checks.clone() },
             service,
+            clock,
             has_restarted,
         };
         self.plane.end_on(TaskKind::AccessMonitor, reconnector.run());
@@ -726,7 +747,10 @@ impl Running {
         // Hosts must not wait in the backlog of a listener that nobody accepts from.
         process::discard_stored_listeners();
         let has_checked_luns = is_restore && self.prepare_restored_map(connected, stop).await?;
-        let hang = self.plane.await_hang().await;
+        let hang = match reason {
+            EndReason::HungIo { evidence, .. } => Some(*evidence),
+            _ => self.plane.await_hang().await,
+        };
         // A restore is no failure of the daemon, and must not lengthen its next pause. Neither does a hang, because the
         // search for its cause needs the daemon back, and each round takes seconds by itself.
         let earlier = earlier.filter(|_| (hang.is_none() || !self.config.suspends_disks) && !is_restore);

@@ -168,7 +168,7 @@ pub fn reexec(
         command.arg0(name);
     }
     command.args(args).env_remove(DETACHED_ENV);
-    command.env_remove(MONITORS_ENV).envs(monitors.changed().map(|list| (MONITORS_ENV, list)));
+    command.env_remove(MONITORS_ENV).envs(monitors.latest().map(|list| (MONITORS_ENV, list)));
     helper.pass_to(&mut command);
     ConfCopy::pass_to(conf, &mut command);
     let RestartState { count, up_from, has_checked_luns } = restart;
@@ -310,10 +310,10 @@ pub fn raise_open_files() -> Option<u64> {
     }
 }
 
-/// Returns how many file descriptors native reads may use: a quarter of the limit, so that they cannot lock hosts out.
-pub fn native_sockets_max() -> usize {
+/// Returns how many file descriptors the process may have.
+pub fn open_files_max() -> usize {
     let limit = rustix::process::getrlimit(Resource::Nofile).current.unwrap_or(OPEN_FILES_WANTED);
-    usize::try_from(limit / 4).unwrap_or(usize::MAX)
+    usize::try_from(limit).unwrap_or(usize::MAX)
 }
 
 /// The PID file, locked for the life of the daemon. The lock decides whether a daemon is running, so neither a reused

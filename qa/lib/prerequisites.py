@@ -48,6 +48,7 @@ EXTRA: dict[str, tuple[Group, ...]] = {
     "manual": (packages.VM,),
     "memory": (packages.BUILD, _named("tgt")),
     "native-reads": (_named("prometheus"),),
+    "node-changes": ({"faketime": "faketime"},),
     "newer-ceph": (*_SYSTEM, _FIO, _named("debootstrap")),
     "nvme-admin": ({"openssl": "openssl"},),
     "one-pool-hangs": (packages.BUILD,),

@@ -160,6 +160,17 @@ class Test(unittest.TestCase):
         self.overview["checks"] = [check("LUS_DAEMON_DOWN", "lus.b is down since epoch 9")]
         self.assertEqual(list(self.after(5, "a", leads="a")), ["LUS_DAEMON_DOWN"], "said once")
 
+    def test_a_daemon_that_the_manager_has_forgotten_or_never_known(self):
+        self.after(10, "a", "b", leads="a")
+        self.after(60, "a", leads="a")
+        del self.module.services["lus"]["daemons"]["b"]
+        self.assertIn("lus.b does not report", self.after(5, "a", leads="a")["LUS_DAEMON_SILENT"]["detail"][0])
+        self.overview["daemons"][1]["up_from"] = 12
+        self.assertEqual(self.after(25, "a", leads="a"), {}, "a restarted daemon may be late")
+        self.assertEqual(list(self.after(5, "a", leads="a")), ["LUS_DAEMON_SILENT"])
+        self.module._reported_at = lus.Module()._reported_at
+        self.assertEqual(self.after(25, "a", leads="a"), {}, "so may a daemon after a failover of the manager")
+
     def test_the_later_of_two_leaders_counts(self):
         self.overview["checks"] = [check("LUS_FLAG_SET", "old")]
         self.after(10, "a", "b", leads="a")

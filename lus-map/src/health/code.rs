@@ -83,7 +83,8 @@ codes! {
     DaemonDown "LUS_DAEMON_DOWN" Warn, "1 daemon is down", "{} daemons are down",
         "a daemon is down or was shut down", "start the daemon, or remove it with lus daemon rm ID";
     DaemonSilent "LUS_DAEMON_SILENT" Warn, "1 daemon does not answer", "{} daemons do not answer",
-        "a daemon is marked up in the LUS map but does not respond", "check the daemon's node, log and network";
+        "a daemon is marked up in the LUS map but does not respond, or its reports do not reach Ceph's manager", "check the daemon's \
+         node, log and network, including the way to the manager";
     DaemonFlapping "LUS_DAEMON_FLAPPING" Warn, "1 daemon is flapping", "{} daemons are flapping",
         "a daemon fails repeatedly, so no logical units are moved back to it", "check the daemon's log for the cause; \
          the warning clears once the daemon is stable";
@@ -125,7 +126,7 @@ codes! {
          start, accept more connections, logins or sessions, or buffer command data", "raise the limit named by lus health detail, and restart the daemon";
     DaemonOption "LUS_DAEMON_OPTION" Warn, "1 daemon option is not in effect", "{} daemon options are not in effect",
         "a daemon does not recognize a configuration option or an entry of crush_location, or is not permitted to read the monitors' configuration database; \
-         or osd_client_watch_timeout is below 5", "correct the option, or run lus \
+         or osd_client_watch_timeout is below 5, or the limit on open files is too low for lus_connections_max", "correct the option or the limit, or run lus \
          daemon auth ID; then restart the daemon";
     DaemonOldVersion "LUS_DAEMON_OLD_VERSION" Warn, "1 daemon runs an older version", "{} daemons run an older version",
         "a daemon is older than another one, and no upgrade is in progress; hosts that use it lack the newer fixes and features",
@@ -182,8 +183,8 @@ codes! {
         "I/O to a logical unit does not complete: its pool, or one of the pool's placement groups, does not respond", "find the affected OSDs with ceph \
          health detail, and bring them back up; if Ceph is healthy and the image has no rbd_qos_* limit, restart the disk's owner";
     LuHung "LUS_LU_HUNG" Err, "1 logical unit hangs in librbd", "{} logical units hang in librbd",
-        "I/O to a logical unit does not complete, although Ceph promptly answers its owner for the same objects", "restart the \
-         disk's owner, and report the bug";
+        "I/O to a logical unit does not complete, although Ceph promptly answers its owner for the same objects", "the disk's \
+         owner restarts by itself, unless lus health detail asks you to restart it; report the bug, unless placement groups were created again";
     LuErrors "LUS_LU_ERRORS" Warn, "1 logical unit returns I/O errors", "{} logical units return I/O errors",
         "hosts get medium errors from a logical unit: its data cannot be read or written, or was partly erased", "see lus health detail for the cause, \
          and ceph health detail for damaged data";

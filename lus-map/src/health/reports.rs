@@ -15,6 +15,8 @@ pub struct DaemonReports {
     pub silent: Vec<DaemonId>,
     /// Number of further daemons that did not respond and could not be identified.
     pub unnamed: usize,
+    /// Daemons that are up in the map, and whose report the manager should have but lacks.
+    pub unreported: Vec<DaemonId>,
     /// Each daemon's report, by daemon ID.
     pub reports: BTreeMap<String, Report>,
     /// Seconds by which a daemon's clock is ahead of the Ceph manager's, by daemon ID. Lists only excessive skew.
@@ -150,7 +152,12 @@ pub(super) fn daemon_silent(daemons: &DaemonReports) -> Option<HealthCheck> {
         .iter()
         .map(|id| Detail::new(Subject::Daemon(id.to_string()), format!("lus.{id} does not answer")));
     let unnamed = Detail::new(Subject::Cluster, "a daemon that is up in the map does not answer");
-    let detail = named.chain(std::iter::repeat_n(unnamed, daemons.unnamed));
+    // The subject of these lines is not the daemon, which would then be listed as not serving its portals.
+    let unreported = daemons.unreported.iter().filter(|id| !daemons.silent.contains(id)).map(|id| {
+        let text = format!("lus.{id} does not report to Ceph's manager, so health cannot show its problems");
+        Detail::new(Subject::Cluster, text).with_occurrence(id)
+    });
+    let detail = named.chain(std::iter::repeat_n(unnamed, daemons.unnamed)).chain(unreported);
     HealthCheck::from_details(Code::DaemonSilent, detail.collect())
 }
 

@@ -8,7 +8,7 @@ use prost::Message;
 use crate::map::LusMap;
 use crate::map::key::Key;
 use crate::map::wire::{Entity, decode_instance, encode_instance, message, pb, uuid};
-use crate::model::crash::{Batch, Blame, Crash, CrashState, FAST_ROUNDS};
+use crate::model::crash::{BLAMED_MAX, Batch, Blame, Crash, CrashState, FAST_ROUNDS, SUSPENDED_MAX};
 use crate::model::{Backend, DaemonInstance, is_line_text};
 use crate::value::id::{DaemonId, LuId};
 use crate::value::time::Timestamp;
@@ -33,6 +33,12 @@ impl LusMap {
             Backend::Rbd { image_id, .. } => Some(image_id),
             Backend::Ram { .. } | Backend::Null { .. } => None,
         }
+    }
+
+    /// Whether a crash would count against the LU, so that further ones suspend it.
+    pub fn may_blame(&self, lu: &LuId) -> bool {
+        let has_room = |state: &CrashState| state.blamed.len() < BLAMED_MAX || state.blamed.contains_key(lu);
+        self.suspended().count() < SUSPENDED_MAX && self.crash_state().is_none_or(has_room)
     }
 
     /// Whether no daemon should serve the LU, because its present image has crashed its owners.

@@ -5,6 +5,7 @@ pub(crate) mod aio;
 pub(crate) mod blocklist;
 pub(crate) mod cluster;
 pub(crate) mod config_file;
+mod descriptors;
 pub(crate) mod dropped;
 pub(crate) mod full_probe;
 pub(crate) mod key_source;

@@ -279,7 +279,6 @@ impl<F: FrontEnd> ControlPlane<F> {
             );
         }
         if let Some(control) = shared.control.cluster() {
-            tasks.spawn(TaskKind::Monitor, hung_io::monitor(shared.clone()));
             let (store, health_checks) = (&shared.store, shared.service.health_checks.clone());
             tasks.spawn(TaskKind::Monitor, scans::record(service.clone(), store.clone()));
             tasks.spawn(TaskKind::Monitor, housekeeping::run(store.clone(), follow.maps(), leads.clone()));
@@ -316,6 +315,9 @@ impl<F: FrontEnd> ControlPlane<F> {
         };
         plane.start_crash_tracker(threads.clone());
         plane.start_watchdog(threads, links);
+        if plane.shared.control.cluster().is_some() {
+            plane.end_on(TaskKind::AccessMonitor, hung_io::monitor(plane.shared.clone()));
+        }
         Ok(plane)
     }
 

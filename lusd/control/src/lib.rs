@@ -24,4 +24,5 @@ pub mod portals;
 pub mod rados;
 mod recovery;
 pub mod self_isolation;
+pub mod wall_clock;
 pub mod watchdog;

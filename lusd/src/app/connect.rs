@@ -67,6 +67,10 @@ impl Attempt {
                 self.remedy(&problem)
             )),
             Some(problem) => Some(format!("{problem} ({})", self.remedy(&problem))),
+            None if error.errno() == Errno::EINVAL && !self.mon_host.is_empty() => Some(format!(
+                "cannot parse or resolve {} (check mon_host in {source}, and the name server)",
+                self.mon_host
+            )),
             None => self.mon_host.is_empty().then(|| format!("{source} has no mon_host ({remedy})")),
         }
     }
@@ -145,6 +149,7 @@ mod tests {
             (attempt("other"), Errno::EACCES, "auth a -o /var/lib/ceph/lus/ceph-a/keyring".to_owned()),
             (attempt("own"), Errno::EACCES, format!("refuse the key in the keyring {}", path("own"))),
             (attempt("own"), Errno::ETIMEDOUT, "at mon1 (check mon_host in /x/ceph.conf".to_owned()),
+            (attempt("own"), Errno::EINVAL, "or resolve mon1 (check mon_host in".to_owned()),
             (attempt("own"), Errno::EIO, "(upgrade librados2 and librbd1; only if".to_owned()),
             (keyfile, Errno::EACCES, "output of: ceph auth get-key client.lus.a".to_owned()),
             (bare(), Errno::ENOENT, "/x/ceph.conf has no mon_host".to_owned()),

@@ -56,8 +56,8 @@ def leader(reports: List[Report]) -> Optional[Overview]:
     return max(overviews, key=lambda overview: (overview.get("term", 0), overview.get("epoch", 0)), default=None)
 
 
-def find(reports: List[Report], known: Optional[Known], patient: bool, behind_s: float) -> Dict[str, Check]:
-    """All raised checks.
+def find(reports: List[Report], known: Optional[Known], patient: bool, behind_s: float, unreported: List[str]) -> Dict[str, Check]:
+    """All raised checks. `unreported` lists the daemons that are up, but that the manager does not know.
 
     `patient` suppresses the checks for a missing leader or missing daemons. `behind_s` is how old a daemon's time may be on arrival."""
     checks: Dict[str, Check] = {}
@@ -79,6 +79,8 @@ def find(reports: List[Report], known: Optional[Known], patient: bool, behind_s:
             _of_daemon(checks, report, behind_s, reporters)
         elif overview is not None and _is_up(overview, report.id) and not _is_of_earlier_instance(report, overview):
             _add(checks, "LUS_DAEMON_SILENT", False, f"lus.{report.id} has stopped reporting")
+    for name in unreported:
+        _add(checks, "LUS_DAEMON_SILENT", False, f"lus.{name} does not report to Ceph's manager, so health cannot show its problems")
     return checks
 
 

@@ -42,6 +42,8 @@ class Module(MgrModule):
         self._end = threading.Event()
         self._reader = reports.Reader()
         self._led_at = time.monotonic()
+        # When each instance that is up has last had a fresh report, or was first seen.
+        self._reported_at: Dict[Tuple[str, int], float] = {}
         self._last: Tuple[List[reports.Report], Dict[str, Dict[str, Any]]] = ([], {})
 
     def serve(self) -> None:
@@ -89,9 +91,17 @@ class Module(MgrModule):
         if overview is not None:
             self._led_at = monotonic
         patient = monotonic - self._led_at < LEADER_GRACE_S
-        shown = checks.for_manager(checks.find(found, known, patient, behind_s=2 * period + POLL_S))
+        unreported = self._unreported(overview, found, monotonic, silent_s)
+        shown = checks.for_manager(checks.find(found, known, patient, 2 * period + POLL_S, unreported))
         self._last = (found, shown)
         return self._last
+
+    def _unreported(self, overview: Optional[reports.Overview], found: List[reports.Report], monotonic: float, silent_s: float) -> List[str]:
+        """The daemons that have been up for `silent_s` without a report. The manager forgets a daemon a minute after its last one."""
+        is_fresh = {report.id: report.fresh for report in found}
+        up = [(daemon["id"], daemon.get("up_from", 0)) for daemon in (overview or {}).get("daemons", []) if daemon.get("state") == "up"]
+        self._reported_at = {key: monotonic if is_fresh.get(key[0]) else self._reported_at.get(key, monotonic) for key in up}
+        return [name for (name, _), at in self._reported_at.items() if name not in is_fresh and monotonic - at >= silent_s]
 
     def _statuses(self) -> Dict[str, Dict[str, str]]:
         """The status of each LUS daemon, by its id."""

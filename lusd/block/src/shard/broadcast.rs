@@ -280,6 +280,7 @@ mod tests {
                 host: None,
                 operation: "read",
                 range: None,
+                more_ranges: Vec::new(),
                 since,
                 given_up: false,
             }]

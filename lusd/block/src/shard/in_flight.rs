@@ -25,6 +25,8 @@ pub struct InFlight {
     pub operation: &'static str,
     /// The affected range, or the first one if there are several.
     pub range: Option<Range>,
+    /// The further ranges of an UNMAP.
+    pub more_ranges: Vec<Range>,
     /// Arrival time of the command or, for a write, of its last data.
     pub since: Instant,
     /// True if the host no longer waits for the operation.
@@ -70,6 +72,7 @@ impl Shard {
             host: op.inbox.host.get().cloned(),
             operation: name(&op.op),
             range: op.op.ranges().first().copied(),
+            more_ranges: op.op.ranges().iter().skip(1).copied().collect(),
             since: op.entry.accepted + Duration::from_micros(op.entry.for_data_us.into()),
             given_up: op.is_orphan,
         });
@@ -79,6 +82,7 @@ impl Shard {
             host: job.inbox.host.get().cloned(),
             operation: job.operation,
             range: job.range,
+            more_ranges: Vec::new(),
             since: job.entry.accepted + Duration::from_micros(job.entry.for_data_us.into()),
             given_up: job.stop.get(),
         });

@@ -21,6 +21,7 @@ use crate::{
     ClientAddr, ClusterOptions, Errno, Error, Pool, Result,
     error::{check, cstring, name_cstring},
     rados::config_file::check_config_files,
+    rados::descriptors::Descriptors,
     rados::options::{DEFAULTS, IMAGE_SAFETY, JOURNAL_PAYLOAD, MISSING_IN_OLD_RELEASES, THROTTLES},
     rados::pending::Pending,
     rados::pool_limit::{Service, blocking, blocking_with, permit},
@@ -113,13 +114,14 @@ impl Cluster {
     ///
     /// # Errors
     /// Any error from librados ([`Errno::EACCES`] for a wrong key, [`Errno::ETIMEDOUT`] without a monitor,
-    /// [`Errno::ENOENT`] for a missing file or key, `EINVAL` for a bad value). Also fails for unknown arguments, and if
-    /// an option required by [`ClusterOptions::for_images`] has another value.
+    /// [`Errno::ENOENT`] for a missing file or key, `EINVAL` for a bad value, `EMFILE` with too few free descriptors). Also
+    /// fails for unknown arguments, and if an option required by [`ClusterOptions::for_images`] has another value.
     pub async fn connect(options: ClusterOptions) -> Result<Cluster> {
         const OP: &str = "rados_connect";
         // The call has a timeout of its own, so it needs no `Pending`.
-        blocking_with(permit(Service::Connect, OP).await?, OP, move || Cluster::connect_blocking(&options))
-            .await
+        let connect =
+            move || options.monitors.connect(|monitors| Cluster::connect_blocking(&options, monitors));
+        blocking_with(permit(Service::Connect, OP).await?, OP, connect).await
     }
 
     /// Returns the values that a client with `options` has before it connects, to explain why it could not.
@@ -142,7 +144,8 @@ impl Cluster {
         .await
     }
 
-    fn connect_blocking(options: &ClusterOptions) -> Result<Cluster> {
+    /// `monitors` replaces the configured `mon_host`.
+    fn connect_blocking(options: &ClusterOptions, monitors: Option<&str>) -> Result<Cluster> {
         reaper::start().map_err(|error| Error::Os {
             op: "pthread_create",
             object: "ceph-reaper".into(),
@@ -150,16 +153,17 @@ impl Cluster {
         })?;
         let handle = create(options)?;
         configure(&handle, options)?;
-        let monitors = options.monitors.for_new_client();
-        if let Some(monitors) = &monitors {
+        if let Some(monitors) = monitors {
             conf_set(&handle, "mon_host", &cstring("option value", monitors)?)?;
         }
+        let threads = conf_get(handle.0, "ms_async_op_threads")?.parse().unwrap_or_default();
+        let _descriptors = Descriptors::reserve(threads).ok_or_else(|| Error::Os {
+            op: "rados_connect",
+            object: options.name.clone(),
+            errno: Errno::EMFILE,
+        })?;
         // SAFETY: the handle is live and not connected yet.
         let connected = check("rados_connect", &options.name, unsafe { sys::rados_connect(handle.0) });
-        // A rejected key is no reason to leave the learned monitors. The configured ones can also fail in DNS.
-        if connected.as_ref().is_err_and(|error| monitors.is_none() || error.errno() == Errno::ETIMEDOUT) {
-            options.monitors.record_failure(monitors.is_none());
-        }
         let configured = |option: &str| conf_get(handle.0, option).unwrap_or_default();
         connected.map_err(|error| match error.errno() {
             Errno::EIO => Error::UnreadableKey { name: options.name.clone() },

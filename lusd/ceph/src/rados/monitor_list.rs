@@ -1,5 +1,5 @@
 //! The addresses of the monitors for new clients. A connected client follows the monitor map, but a new one starts from
-//! `mon_host`, whose monitors may all have been replaced.
+//! `mon_host`. Its monitors may all have been replaced, and its name server may be down.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -7,32 +7,29 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use serde_json::Value;
 
-use crate::{Cluster, Result};
+use crate::{Cluster, Errno, Result};
 
-/// Overrides `mon_host` once the monitors have changed. Clones share the list.
+/// Overrides `mon_host` once the monitors are known. Clones share the list.
 #[derive(Clone, Debug, Default)]
 pub struct MonitorList(Arc<Mutex<State>>);
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 struct State {
     /// The monitors that were seen last, in the syntax of `mon_host`.
     latest: Option<String>,
-    has_changed: bool,
-    /// True after a failure with `latest`. The configuration may be newer, if this node was cut off.
+    /// True after a timeout with `latest`. The configuration may be newer, if this node was cut off.
     prefers_configured: bool,
 }
 
 impl MonitorList {
-    /// Continues with the result of [`changed`](Self::changed) in an earlier process.
-    pub fn inherit(changed: Option<String>) -> Self {
-        let state = State { has_changed: changed.is_some(), latest: changed, prefers_configured: false };
-        Self(Arc::new(Mutex::new(state)))
+    /// Continues with the result of [`latest`](Self::latest) in an earlier process.
+    pub fn inherit(latest: Option<String>) -> Self {
+        Self(Arc::new(Mutex::new(State { latest, prefers_configured: false })))
     }
 
-    /// Returns the latest monitors, if they have ever changed.
-    pub fn changed(&self) -> Option<String> {
-        let state = self.0.lock();
-        state.latest.clone().filter(|_| state.has_changed)
+    /// Returns the monitors that were seen last.
+    pub fn latest(&self) -> Option<String> {
+        self.0.lock().latest.clone()
     }
 
     /// Asks `cluster` for its monitors. Returns them if they differ from the previous answer.
@@ -48,25 +45,35 @@ impl MonitorList {
     fn record(&self, monitors: &str) -> bool {
         let mut state = self.0.lock();
         let differs = state.latest.replace(monitors.to_owned()).is_some_and(|previous| previous != monitors);
-        state.has_changed |= differs;
         state.prefers_configured = false;
         differs
     }
 
-    /// Returns the `mon_host` for the next client, or `None` for the configured one.
-    pub(crate) fn for_new_client(&self) -> Option<String> {
-        self.changed().filter(|_| !self.0.lock().prefers_configured)
-    }
-
-    /// Lets the next client try the other list.
-    pub(crate) fn record_failure(&self, used_configured: bool) {
-        self.0.lock().prefers_configured = !used_configured;
+    /// Calls `connect` with a value for `mon_host`, or with `None` for the configured one. After a timeout, the next client
+    /// tries the other list.
+    pub(crate) fn connect<T>(&self, connect: impl Fn(Option<&str>) -> Result<T>) -> Result<T> {
+        let State { latest, prefers_configured } = self.0.lock().clone();
+        let Some(latest) = latest else { return connect(None) };
+        if prefers_configured {
+            let connected = connect(None);
+            let Err(error) = &connected else { return connected };
+            self.0.lock().prefers_configured = false;
+            // Any other error may come from the name server, which must not fail this client.
+            if error.errno() == Errno::ETIMEDOUT {
+                return connected;
+            }
+        }
+        let connected = connect(Some(&latest));
+        if connected.as_ref().is_err_and(|error| error.errno() == Errno::ETIMEDOUT) {
+            self.0.lock().prefers_configured = true;
+        }
+        connected
     }
 }
 
 impl PartialEq for MonitorList {
     fn eq(&self, other: &Self) -> bool {
-        self.changed() == other.changed()
+        self.latest() == other.latest()
     }
 }
 
@@ -94,17 +101,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn configuration_applies_until_the_monitors_change_and_again_after_a_failure() {
-        let list = MonitorList::default();
+    fn known_monitors_come_first_and_the_configuration_only_after_a_timeout() {
+        // The lists that one client tries, if the known and the configured one fail with these errors.
+        let tried = |list: &MonitorList, known: Option<Errno>, configured: Option<Errno>| {
+            let tried = Mutex::new(Vec::new());
+            let _ = list.connect(|monitors| {
+                tried.lock().push(monitors.unwrap_or("conf").to_owned());
+                let errno = if monitors.is_some() { known } else { configured };
+                errno.map_or(Ok(()), |errno| Err(crate::Error::Os { op: "", object: String::new(), errno }))
+            });
+            tried.into_inner().join(" ")
+        };
+        let (list, timeout) = (MonitorList::default(), Some(Errno::ETIMEDOUT));
+        assert_eq!(tried(&list, None, None), "conf");
         assert!(!list.record("a") && !list.record("a"));
-        assert_eq!(list.for_new_client(), None);
+        assert_eq!(tried(&list, Some(Errno::EACCES), None), "a");
         assert!(list.record("b"));
-        let list = MonitorList::inherit(list.changed());
-        assert_eq!(list.for_new_client().as_deref(), Some("b"));
-        list.record_failure(false);
-        assert_eq!(list.for_new_client(), None);
-        list.record_failure(true);
-        assert_eq!(list.for_new_client().as_deref(), Some("b"));
+        let list = MonitorList::inherit(list.latest());
+        assert_eq!([(); 3].map(|()| tried(&list, timeout, timeout)), ["b", "conf", "b"]);
+        assert_eq!([(); 2].map(|()| tried(&list, None, None)), ["conf", "conf"]);
+        assert_eq!([(); 2].map(|()| tried(&list, None, Some(Errno::EINVAL))), ["conf b", "b"]);
     }
 
     #[test]

@@ -67,7 +67,7 @@ pub struct ClusterOptions {
     pub options: Vec<(String, String)>,
     /// Ceph's own command-line options (`--mon-host X`, `--debug-ms=1`). An unknown argument is an error.
     pub argv: Vec<String>,
-    /// The monitors, if they have changed since the program started.
+    /// The monitors that a client of this program has seen last.
     pub monitors: MonitorList,
     /// Whether to set and verify the options that image I/O requires.
     pub(crate) for_images: bool,

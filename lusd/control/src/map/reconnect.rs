@@ -1,10 +1,11 @@
 //! The one task that restarts a daemon because it needs new RADOS clients.
 //!
-//! A client keeps the key, the caps and the TCP connections that it started with. When these no longer work, only a new
+//! A client keeps the key, the caps, the timers and the TCP connections that it started with. When these fail, only a new
 //! client can show whether a restart would help. The module `causes` has the table of these cases.
 
 mod caps;
 mod causes;
+mod clock;
 mod declared_down;
 mod hung_reads;
 mod key;
@@ -27,6 +28,7 @@ use super::register::EndReason;
 use super::rolling_restart::RollingRestart;
 use crate::owner::missing_caps::MissingCaps;
 use crate::rados::clients::DataClients;
+use crate::wall_clock::WallClock;
 use crate::watchdog::Condition;
 
 /// Monitors are replaced one at a time, so a list of this age still has one that answers.
@@ -52,6 +54,8 @@ pub struct Reconnector {
     pub condition: Arc<Condition>,
     /// Coordinates the restart with the other daemons.
     pub turn: RollingRestart,
+    /// Has followed the wall clock since before the clients connected.
+    pub clock: WallClock,
     /// True if this instance has started by a restart in place.
     pub has_restarted: bool,
 }
@@ -67,6 +71,7 @@ impl Reconnector {
             reason = self.until_declared_down() => reason,
             reason = self.until_map_reads_hang() => reason,
             reason = self.until_pool_is_replaced() => reason,
+            reason = self.until_clock_is_set_back() => reason,
             never = self.follow_monitors() => match never {},
         }
     }
@@ -104,6 +109,8 @@ impl Reconnector {
             options = options.with_timeouts(timeout);
         }
         let client = Cluster::connect(options).await?;
+        // A restart may follow, and the daemon's own client may have missed that all monitors have moved.
+        let _ = self.options.monitors.refresh(&client).await;
         Ok(MapStore::open(&client.pool(&self.pool, None).await?))
     }
 }

@@ -16,6 +16,7 @@ use tokio::sync::watch;
 
 use anyhow::{Context, anyhow, bail};
 use lus_map::change::daemon::{self, Register};
+use lus_map::crash::Evidence;
 use lus_map::{ClientAddr, DaemonId, Epoch, InstanceKey, LusMap, caps};
 use lus_map_store::{MapStore, StoreError};
 use lusd_ceph::{Cluster, ClusterOptions};
@@ -272,6 +273,17 @@ pub enum EndReason {
     /// The named shard or RADOS client is stuck, and does not recover.
     #[error("{0} is hung")]
     Hung(String),
+    /// I/O to an LU hangs in librbd, while every thread runs.
+    #[error("I/O to {name} hangs in librbd")]
+    HungIo {
+        /// The LU's name.
+        name: String,
+        /// Counts the hang against that LU.
+        evidence: Box<Evidence>,
+    },
+    /// The [wall clock](crate::wall_clock) was set back.
+    #[error("the clock was set back, which delays the timers and tickets of the RADOS clients")]
+    ClockSetBack,
     /// The keyring has a new key. The monitors will reject the existing clients within hours.
     #[error("the key in the keyring has changed")]
     Rekeyed,

@@ -4,13 +4,14 @@
 //! map, which a daemon can update even if it cannot access the pool of the LUS map.
 
 use std::collections::{BTreeMap, HashMap};
+use std::time::Duration;
 
 pub(crate) use lus_map::health::DaemonReports;
 use lus_map::health::code::{CLOCK_KEY, EPOCH_KEY, ID_KEY, POOL_KEY, Report, STATUS_KEY};
 use lus_map::liveness::connectivity::{LINKS_KEY, Links};
-use lus_map::{ClientAddr, DaemonId, Epoch, LusMap};
+use lus_map::{ClientAddr, DaemonId, Epoch, LusMap, Timestamp};
 use serde::Deserialize;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::cluster::session::Session;
 
@@ -19,6 +20,9 @@ const CLOCK_AHEAD_S: i64 = 2;
 /// How many seconds a daemon's clock may appear to be behind the Ceph manager's before clock skew is reported. Allows
 /// for librados delaying a status update by up to 5 s.
 const CLOCK_BEHIND_S: i64 = 10;
+/// How long a daemon and the manager must both have run before a report counts as missing. The manager also keeps a report
+/// for this long.
+const REPORT_GRACE: Duration = Duration::from_secs(60);
 
 /// A daemon's entry in Ceph's service map.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
@@ -37,15 +41,46 @@ pub(crate) async fn fetch(session: &Session, map: &LusMap) -> DaemonReports {
         session.mgr_command("service status")
     );
     let entries = entries.map(|json| entries_of(&json)).unwrap_or_default();
-    let status = status.unwrap_or_default();
+    let (has_manager, status) = (status.is_some(), status.unwrap_or_default());
+    let reports = reports_of(&status);
+    let mut unreported = if has_manager { unreported(map, &reports, session.now()) } else { Vec::new() };
+    if !unreported.is_empty() && !is_manager_settled(session).await {
+        unreported.clear();
+    }
     let (silent, unnamed) = match answered {
         Some((responding, clients)) => silent(map, responding, &clients, &entries),
         None => (Vec::new(), 0),
     };
     let newest_epoch = newest_epoch_in(&status, session.lus_pool());
-    DaemonReports { silent, unnamed, reports: reports_of(&status), clocks: clocks_of(&status), newest_epoch }
+    DaemonReports { silent, unnamed, unreported, reports, clocks: clocks_of(&status), newest_epoch }
         .distrusting_down_daemons(map)
         .without_outdated(map, &epochs_of(&status))
+}
+
+/// Finds the daemons without a report that have been up for long enough to have sent one.
+fn unreported(map: &LusMap, reports: &BTreeMap<String, Report>, now: Timestamp) -> Vec<DaemonId> {
+    // A daemon that stops withdraws its report first.
+    let settled = map
+        .daemons()
+        .filter(|it| it.state.is_up() && !it.leaving && it.registered.distance(now) >= REPORT_GRACE);
+    settled.filter(|it| !reports.contains_key(it.id.as_str())).map(|it| it.id.clone()).collect()
+}
+
+/// Whether the active manager has had the time to collect all reports.
+async fn is_manager_settled(session: &Session) -> bool {
+    let Some(Ok(dump)) = session.try_mon_command(&json!({"prefix": "mgr dump", "format": "json"})).await
+    else {
+        return false;
+    };
+    let dump: Value = serde_json::from_slice(&dump).unwrap_or_default();
+    let since = microseconds_of(&dump["active_change"]).and_then(|since| u64::try_from(since).ok());
+    since.is_some_and(|since| Timestamp(since).distance(session.now()) >= REPORT_GRACE)
+}
+
+/// Parses a timestamp of Ceph. It looks like 2026-12-18T16:28:45.674832+0000, with no colon in the UTC offset.
+fn microseconds_of(stamp: &Value) -> Option<i64> {
+    let stamp = jiff::fmt::strtime::parse("%Y-%m-%dT%H:%M:%S%.f%z", stamp.as_str()?).ok()?;
+    Some(stamp.to_timestamp().ok()?.as_microsecond())
 }
 
 /// The highest epoch that a daemon has reported, or 0 if the manager does not answer.
@@ -141,10 +176,7 @@ pub(crate) fn links_of(json: &Value) -> BTreeMap<String, Links> {
 fn clocks_of(json: &Value) -> BTreeMap<String, i64> {
     let skews = daemons_of(json).filter_map(|(id, entry)| {
         let clock: i64 = entry["status"][CLOCK_KEY].as_str()?.parse().ok()?;
-        // The manager's timestamp looks like 2026-12-18T16:28:45.674832+0000, with no colon in the UTC offset.
-        let stamp =
-            jiff::fmt::strtime::parse("%Y-%m-%dT%H:%M:%S%.f%z", entry["status_stamp"].as_str()?).ok()?;
-        let ahead = (clock - stamp.to_timestamp().ok()?.as_microsecond()) / 1_000_000;
+        let ahead = (clock - microseconds_of(&entry["status_stamp"])?) / 1_000_000;
         Some((id.to_owned(), ahead))
     });
     skews.filter(|(_, ahead)| !(-CLOCK_BEHIND_S..=CLOCK_AHEAD_S).contains(ahead)).collect()
@@ -152,8 +184,6 @@ fn clocks_of(json: &Value) -> BTreeMap<String, i64> {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
     use crate::testing::{empty, with_daemon};
 
@@ -168,6 +198,15 @@ mod tests {
         assert_eq!(silent(&map, 1, &[10], &HashMap::new()), (vec![], 1), "without a manager");
         assert_eq!(silent(&map, 0, &[], &HashMap::new()).0.len(), 2, "all of them");
         assert_eq!(silent(&map, 2, &[10, 30], &entries), (vec![], 0), "the entry predates a restart");
+    }
+
+    #[test]
+    fn report_is_missing_only_once_its_daemon_has_been_up_for_a_minute() {
+        let map = with_daemon(&with_daemon(&empty(), "a", 1), "b", 2);
+        let (b, reports) = ("b".parse().unwrap(), [("a".to_owned(), Report::default())].into());
+        let after = |seconds: u64| Timestamp(map.daemon(&b).unwrap().registered.0 + seconds * 1_000_000);
+        assert_eq!(unreported(&map, &reports, after(59)), []);
+        assert_eq!(unreported(&map, &reports, after(3600)), std::slice::from_ref(&b));
     }
 
     #[test]

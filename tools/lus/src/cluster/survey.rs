@@ -95,7 +95,7 @@ impl Survey {
         // The daemons may have reported a later epoch than that of the survey's map.
         self.reports.newest_epoch = None;
         if changes.affects_all {
-            (self.reports.silent, self.reports.unnamed) = (Vec::new(), 0);
+            (self.reports.silent, self.reports.unnamed, self.reports.unreported) = Default::default();
         }
         Ok(())
     }

@@ -35,6 +35,8 @@ const fn cause(
 pub(super) const CAPS: Cause = cause("its caps were updated", 15, None, 30);
 /// The monitors accept the old key for longer than the deferral.
 pub(super) const KEY: Cause = cause("its key was changed", 10, None, 600);
+/// The clients' tickets can expire at any time, and the manager gets no reports meanwhile. No new client is tried.
+pub(super) const CLOCK: Cause = cause("its clock was set back", 0, None, 30);
 /// librados stops looking for a monitor once all have refused a client.
 pub(super) const MONITORS: Cause = cause("it has lost the monitors", 5, Some(10), 300);
 /// After a partition, a longer step would itself wait for TCP's backoff. The instance has ended, so it has no turn.
