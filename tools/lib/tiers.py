@@ -41,7 +41,7 @@ BUILD_EARLIER_RELEASE = "build earlier release"
 # Begins the line with which `qa.repeat_if_late` reports a repeated try.
 LATE = "late: "
 # The suite upgrade starts from the last release. qa/checks/upgrade also starts from the release before it.
-LAST_RELEASE, LAST_RELEASE_COMMIT, EARLIER_RELEASE_COMMIT = "0.10", "d559910", "dbe0248"
+LAST_RELEASE, LAST_RELEASE_COMMIT, EARLIER_RELEASE_COMMIT = "1.0.0-rc.1", "6489f4c", "d559910"
 
 # Any other skip fails the run, unless --allow-skip names it. This step needs a database on the internet.
 ALLOWED_SKIPS = ("deny advisories",)
