@@ -406,6 +406,7 @@ async fn register(
         options,
         native: native.clone(),
         large_writes: large_writes.clone(),
+        copy_memory: lusd_rbd::CopyMemory::new(config.limits.buffers.total as u64),
         health_checks: health_checks.clone(),
         full_pool_wait: service.block.full_pool_wait.clone(),
     });
@@ -543,8 +544,8 @@ async fn serve(registered: Registered, again: bool) -> anyhow::Result<Running> {
         .plane
         .spawn(TaskKind::Monitor, running.native.clone().run(settings, proofs, health_checks.clone()));
     running.plane.spawn(TaskKind::Monitor, security_health);
-    let watch_timeout = options::monitor_watch_timeout(running.control.clone(), health_checks.clone());
-    running.plane.spawn(TaskKind::Monitor, watch_timeout);
+    let ceph_options = options::monitor_ceph_options(running.control.clone(), health_checks.clone());
+    running.plane.spawn(TaskKind::Monitor, ceph_options);
     running.serve_nvme(finder.clone());
     running.announce_location();
     let announce = portals::follow(

@@ -466,6 +466,8 @@ impl Config {
             .option("mon_client_ping_timeout", "10")
             .option("mon_client_hunt_interval_max_multiple", "1")
             .option("ms_max_backoff", "2");
+        // The first would let a connection attempt fail or hang, and the second multiplies the memory of a flatten.
+        options.local = &["client_mount_timeout", "rbd_concurrent_management_ops"];
         options.conf.clone_from(&self.conf);
         options.cluster.clone_from(&self.cluster);
         options.keyring.clone_from(&self.keyring);

@@ -13,12 +13,20 @@ WAIT_FOR_THREADS = 0x40000000  # __WALL
 
 
 @contextlib.contextmanager
-def frozen_thread(pid: int, name: str) -> Iterator[None]:
-    """Stops the newest thread of that name for the length of a block, as a page fault on a dead disk would."""
+def frozen_thread(pid: int, name: str, count: int = 1) -> Iterator[None]:
+    """Stops the newest `count` threads of that name for the length of a block, as a page fault on a dead disk would."""
     tasks = [task for task in pathlib.Path(f"/proc/{pid}/task").iterdir() if (task / "comm").read_text().strip() == name]
-    qa.require(tasks, f"process {pid} has no thread {name}")
+    qa.require(len(tasks) >= count, f"process {pid} has {len(tasks)} threads {name}")
     # The start time, then the id, which may have wrapped around.
-    tid = max((int((task / "stat").read_text().rpartition(")")[2].split()[19]), int(task.name)) for task in tasks)[1]
+    newest = sorted((int((task / "stat").read_text().rpartition(")")[2].split()[19]), int(task.name)) for task in tasks)[-count:]
+    with contextlib.ExitStack() as frozen:
+        for _, tid in newest:
+            frozen.enter_context(_frozen(tid))
+        yield
+
+
+@contextlib.contextmanager
+def _frozen(tid: int) -> Iterator[None]:
     libc = ctypes.CDLL(None, use_errno=True)
     for request in (PTRACE_SEIZE, PTRACE_INTERRUPT):
         qa.require(libc.ptrace(request, tid, None, None) == 0, f"ptrace: {os.strerror(ctypes.get_errno())}")

@@ -794,6 +794,8 @@ class Cluster:
         pools = {pool["pool_name"]: pool for pool in self.command(rados, "osd dump")["pools"]}
         if not pools[".lus"]["application_metadata"]:
             self.command(rados, "osd pool application enable", pool=".lus", app="lus", yes_i_really_mean_it=True)
+            # As `lus init` does.
+            self.command(rados, "config set", who="client.lus", name="librados_thread_count", value="2")
         for name in ["rbd", *self.state["pools"]]:
             if not pools[name]["application_metadata"]:
                 self.run("rbd", "pool", "init", name)

@@ -126,8 +126,9 @@ codes! {
          start, accept more connections, logins or sessions, or buffer command data", "raise the limit named by lus health detail, and restart the daemon";
     DaemonOption "LUS_DAEMON_OPTION" Warn, "1 daemon option is not in effect", "{} daemon options are not in effect",
         "a daemon does not recognize a configuration option or an entry of crush_location, or is not permitted to read the monitors' configuration database; \
-         or osd_client_watch_timeout is below 5, or the limit on open files is too low for lus_connections_max", "correct the option or the limit, or run lus \
-         daemon auth ID; then restart the daemon";
+         or osd_client_watch_timeout is below 5, or the limit on open files is too low for lus_connections_max, or the removal of \
+         librados_thread_count would abort the daemon", "correct the option or the limit, or run lus \
+         daemon auth ID; then restart the daemon. For librados_thread_count, run the command that lus health detail names";
     DaemonOldVersion "LUS_DAEMON_OLD_VERSION" Warn, "1 daemon runs an older version", "{} daemons run an older version",
         "a daemon is older than another one, and no upgrade is in progress; hosts that use it lack the newer fixes and features",
         "upgrade and restart the daemon; for a rolling upgrade, run lus upgrade start first";

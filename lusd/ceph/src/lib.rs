@@ -54,7 +54,7 @@ pub use rados::dropped::{DropDetector, Probing};
 pub use rados::key_source::{KeyProblem, KeySource};
 pub use rados::monitor_list::MonitorList;
 pub use rados::operation::{ReadOp, ReadReply, Snapshot, Stat, WriteOp};
-pub use rados::options::ClusterOptions;
+pub use rados::options::{CALLBACK_THREADS, CALLBACK_THREADS_MIN, ClusterOptions};
 pub use rados::pending::longest_wait;
 pub use rados::pool::{Locker, Pool, READ_MAX_BYTES};
 pub use rados::pool_limit::PoolSemaphores;

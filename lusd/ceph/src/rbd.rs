@@ -3,6 +3,7 @@
 pub(crate) mod admin;
 pub(crate) mod blocks;
 pub(crate) mod chain;
+mod children;
 pub(crate) mod directory;
 mod exclusive_lock;
 pub(crate) mod extents;
@@ -19,5 +20,4 @@ pub(crate) mod object_map;
 pub(crate) mod readers;
 pub(crate) mod scheduler;
 pub(crate) mod snapshot;
-mod spare_threads;
 pub(crate) mod untrimmed;

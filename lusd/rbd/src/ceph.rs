@@ -15,8 +15,10 @@ pub(crate) trait Librbd: Clone + Send + Sync + 'static {
     const PAGE_BYTES: u64 = 4096;
 
     fn layout(&self) -> Layout;
+    fn size(&self) -> u64;
     fn header_changes(&self) -> u64;
     fn is_taking_snapshot(&self) -> bool;
+    fn end_of_hold(&self) -> Option<impl Future<Output = ()> + Send>;
     fn room(&self) -> Room;
     /// Like [`Self::room`], for a write of this many bytes that needs no copy-up.
     fn room_for_write(&self, _len: u64) -> Room {
@@ -31,7 +33,11 @@ pub(crate) trait Librbd: Clone + Send + Sync + 'static {
         is_thick: bool,
     ) -> impl Future<Output = Result<(), Errno>> + Send + 'static + use<Self>;
     /// Copies the objects of `parts` up from the parent. An error does not end the wait for the others.
-    fn copy_up(&self, parts: Vec<Part>) -> impl Future<Output = Result<(), Errno>> + Send;
+    fn copy_up(&self, parts: &[Part]) -> impl Future<Output = Result<(), Errno>> + Send;
+    /// Whether [`Self::copy_up`] bypasses librbd, which then reads the parent's object again for the first change.
+    fn repeats_copy_ups(&self) -> bool {
+        false
+    }
     fn read(&self, offset: u64, len: usize) -> impl Future<Output = Result<Vec<u8>, Errno>> + Send;
     fn extents_or_all(&self, offset: u64, len: u64) -> impl Future<Output = Vec<(u64, u64)>> + Send;
 
@@ -79,6 +85,8 @@ pub(crate) struct Header {
     pub(crate) may_have_unlisted: bool,
     /// Whether the image is a clone or is migrating.
     pub(crate) has_parent: bool,
+    /// Whether librbd copies an object up after it has read from the parent.
+    pub(crate) copies_on_read: bool,
     pub(crate) has_snapshots: bool,
     /// Whether the image has a snapshot of snapshot-based mirroring.
     pub(crate) is_mirrored: bool,
@@ -96,6 +104,18 @@ impl Librbd for OpenImage {
 
     fn layout(&self) -> Layout {
         self.image.layout()
+    }
+
+    fn size(&self) -> u64 {
+        self.image.size()
+    }
+
+    fn end_of_hold(&self) -> Option<impl Future<Output = ()> + Send> {
+        self.image.end_of_hold()
+    }
+
+    fn repeats_copy_ups(&self) -> bool {
+        self.space.is_journaled()
     }
 
     fn header_changes(&self) -> u64 {
@@ -128,7 +148,7 @@ impl Librbd for OpenImage {
         noted(self.image.zero(offset, len, is_thick), self.space.clone())
     }
 
-    async fn copy_up(&self, parts: Vec<Part>) -> Result<(), Errno> {
+    async fn copy_up(&self, parts: &[Part]) -> Result<(), Errno> {
         if self.space.is_journaled() {
             let numbers = Vec::from_iter(parts.iter().map(|part| part.object));
             return Box::pin(lusd_safeguards::copy_up_directly(&self.image, numbers))
@@ -193,12 +213,16 @@ impl Osds for RadosImage {
             Some(id) => self.pool.cluster().pool_by_id(id, Some(&objects.namespace)).await?,
             None => self.pool.clone(),
         };
+        let has_parent = header.head_parent().is_some() || header.features.contains(Features::MIGRATING);
+        let copies_on_read =
+            has_parent && self.pool.image_options().await?.with_overrides(&header).copies_on_read();
         let header = Header {
             size: objects.end,
             object_size: objects.object_size,
             has_holes: is_plain(&header) && header.head_parent().is_none(),
             may_have_unlisted: sequence != 0 && header.features.contains(Features::OBJECT_MAP),
-            has_parent: header.head_parent().is_some() || header.features.contains(Features::MIGRATING),
+            has_parent,
+            copies_on_read,
             has_snapshots: !snapshots.is_empty(),
             is_mirrored: snapshots.contains(&SnapshotKind::Mirror),
         };

@@ -23,7 +23,7 @@ use lusd_ceph::{Errno, Error};
 use tokio::sync::Mutex;
 
 use crate::ceph::Librbd;
-use crate::copy_up::CopyUps;
+use crate::copy_up::{Access, CopyUps, Reservation};
 use crate::full_pool;
 use crate::listed_objects::{GrowingTable, ListedObjects};
 use crate::mirrored::MirroredRange;
@@ -90,7 +90,10 @@ impl<L: Librbd> Deallocation<L> {
     pub(crate) fn submit(self) -> impl Future<Output = Result<(), Errno>> + Send {
         let has_room = self.image.room() == Room::Available;
         let is_ordinary = has_room && self.owner.stored.is_known_unmirrored(self.image.header_changes());
-        let (preparation, zeroed) = (self.image.prepare_write(), is_ordinary.then(|| self.start()));
+        let preparation = self.image.prepare_write();
+        let reserve =
+            || self.owner.copy_ups.try_prepare(&self.image, Access::Deallocation, self.range()).ok();
+        let zeroed = is_ordinary.then(reserve).flatten().map(|reservation| self.start(reservation));
         async move {
             let mut result = if has_room { self.run(zeroed).await } else { Err(Errno::ENOSPC) };
             if result.is_err_and(is_no_space) {
@@ -116,13 +119,21 @@ impl<L: Librbd> Deallocation<L> {
         Ok(extents)
     }
 
+    fn range(&self) -> (u64, u64) {
+        (self.offset, self.len)
+    }
+
     /// Submits an ordinary deallocation, and a check of the fence.
-    fn start(&self) -> impl Future<Output = Result<(), Errno>> + Send + use<L> {
+    fn start(
+        &self,
+        reservation: Option<Reservation<L>>,
+    ) -> impl Future<Output = Result<(), Errno>> + Send + use<L> {
         let (zeroed, fence) =
             (self.image.zero(self.offset, self.len, false), self.owner.stored.check_fence());
         async {
             // Neither result may end the operation early, since librbd could still change the range.
             let (zeroed, fence) = tokio::join!(zeroed, fence);
+            drop(reservation);
             zeroed.and(fence)
         }
     }
@@ -133,17 +144,21 @@ impl<L: Librbd> Deallocation<L> {
             zeroed.await?;
         } else if let Some(description) = self.describe().await?.filter(|it| it.header.is_mirrored) {
             // Unlike a deallocation, a marker creates its object although the copy-up was refused.
-            if self.owner.copy_ups.is_needed(&self.image, self.offset, self.len) {
-                self.owner.copy_ups.run(&self.image, self.offset, self.len).await?;
-            }
+            let _reservation = self.reserve(Access::Write).await?;
             return self.mirrored().deallocate(&description).await;
         } else {
-            self.start().await?;
+            self.start(self.reserve(Access::Deallocation).await?).await?;
         }
         if !self.list_unverified().await?.is_empty() {
             self.image.zero(self.offset, self.len, false).await?;
         }
         self.repair_if_mirrored().await
+    }
+
+    /// Prepares the copy-ups. The pool may fill up meanwhile.
+    async fn reserve(&self, access: Access) -> Result<Option<Reservation<L>>, Errno> {
+        let reservation = self.owner.copy_ups.prepare(&self.image, access, self.range()).await?;
+        if self.image.room() == Room::Available { Ok(reservation) } else { Err(Errno::ENOSPC) }
     }
 
     /// Deallocates the range if that takes no space. With a snapshot the OSD would clone each object, and with a parent

@@ -3,6 +3,7 @@
 #![forbid(unsafe_code)]
 
 mod ceph;
+mod copy_memory;
 mod copy_up;
 mod data_objects;
 mod deallocation;
@@ -41,7 +42,9 @@ use smallvec::smallvec;
 use tokio::task::JoinHandle;
 
 use self::ceph::{OpenImage, RadosImage};
-use self::copy_up::CopyUps;
+pub use self::copy_memory::{CopyMemory, CopyShare};
+pub use self::copy_up::Parent;
+use self::copy_up::{Access, CopyUps, Reservation};
 use self::deallocation::{Deallocation, Deallocator};
 pub use self::large_writes::LargeWrites;
 use self::large_writes::{Place, SMALL_BYTES_MAX, Writer};
@@ -73,13 +76,13 @@ impl RbdBackend {
         pool: Pool,
         space: Arc<ImageSpace>,
         block_size: u64,
-        is_clone: bool,
+        parent: Option<Parent>,
         native: Option<NativeClient>,
     ) -> Self {
         let writer = native.as_ref().and_then(|client| client.large_writes.writer());
         let stored = StoredImage::new(RadosImage { pool: pool.clone(), id: image.id().to_owned() });
         let native = native.map(|client| NativeReads::new(client, pool, image.clone(), stored.clone()));
-        let copy_ups = CopyUps::new(stored.clone(), is_clone);
+        let copy_ups = CopyUps::new(stored.clone(), parent);
         let deallocator = Deallocator::new(stored.clone(), copy_ups.clone(), block_size);
         Self { open: OpenImage { image, space }, native, deallocator, copy_ups, stored, writer }
     }
@@ -105,6 +108,21 @@ impl RbdBackend {
         writer.enter(len, &|| native.primary_of(offset))
     }
 
+    /// Submits a read after the copy-ups that it would cause. It needs none of them, so their failure is ignored.
+    #[cold]
+    fn read_after_copy_ups(&self, queue: &Arc<CompletionQueue>, token: u64, offset: u64, len: usize) {
+        let (open, stored) = (self.open.clone(), self.stored.clone());
+        let (copy_ups, queue) = (self.copy_ups.clone(), queue.clone());
+        spawn_for_lu(async move {
+            let reservation = copy_ups.prepare(&open, Access::Read, (offset, len as u64)).await;
+            if let Err(refused) =
+                read::submit(&open.image, &stored, &queue, token, (offset, len), reservation)
+            {
+                queue.complete(token, Err(refused.errno));
+            }
+        });
+    }
+
     /// Submits a change that can take space. `call` passes it to librbd.
     #[inline]
     fn write(
@@ -116,7 +134,15 @@ impl RbdBackend {
         turn: Option<impl Future<Output = ()> + Send + 'static>,
         call: impl FnOnce(&Image, &Arc<CompletionQueue>, Token) -> Result<(), SubmitError> + Send + 'static,
     ) -> Submitted {
-        let send = move |open: &OpenImage, queue: &Arc<CompletionQueue>| {
+        let send = move |open: &OpenImage, queue: &Arc<CompletionQueue>, reserved: Option<Reservation<_>>| {
+            let observer = (observer.is_some() || reserved.is_some()).then_some(move |has_succeeded| {
+                if let Some(reserved) = reserved {
+                    reserved.end_write(has_succeeded);
+                }
+                if let Some(observer) = observer {
+                    observer(has_succeeded);
+                }
+            });
             call(&open.image, queue, tracked(&open.space, token, observer))
         };
         match write::start(&self.open, &self.copy_ups, range, turn, queue, send) {
@@ -166,6 +192,12 @@ fn submitted(result: Result<(), SubmitError>) -> Submitted {
 
 impl Backend for RbdBackend {
     fn submit(&self, shard: &ShardContext, op: Primitive, token: u64) -> Submitted {
+        if let Primitive::Read { offset, len } = op
+            && self.copy_ups.try_prepare(&self.open, Access::Read, (offset, len as u64)).is_err()
+        {
+            self.read_after_copy_ups(&shard.queue, token, offset, len);
+            return Submitted::Pending;
+        }
         if self.native.as_ref().is_some_and(|native| native.submit(shard, &op, token)) {
             return Submitted::Pending;
         }

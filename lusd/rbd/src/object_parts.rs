@@ -16,6 +16,13 @@ impl Part {
         stripe * stripe_unit + self.offset % stripe_unit
     }
 
+    /// Whether the part is all of its object, if the range ends at `end`.
+    pub(crate) fn is_whole_object(self, layout: Layout, end: u64) -> bool {
+        let last = self.last_byte(layout, u64::MAX, end).map(|offset| Self { offset, ..self });
+        self.offset_in_object(layout) == 0
+            && last.is_some_and(|last| last.offset_in_object(layout) == layout.object_size - 1)
+    }
+
     /// Returns the offset in the image of the part's last byte, if the range ends at `end` and the object has `size` bytes.
     pub(crate) fn last_byte(self, layout: Layout, size: u64, end: u64) -> Option<u64> {
         let Layout { object_size, stripe_unit, stripe_count } = layout;
@@ -65,6 +72,10 @@ mod tests {
                 expected.dedup_by_key(|part| part.object);
                 let layout = Layout { object_size: 8, stripe_unit, stripe_count };
                 assert_eq!(Vec::from_iter(parts(layout, offset, len)), expected, "{layout:?} {offset}+{len}");
+                for part in expected {
+                    let bytes = (offset..offset + len).filter(|byte| object_of(*byte) == part.object);
+                    assert_eq!(part.is_whole_object(layout, offset + len), bytes.count() == 8);
+                }
             }
         }
     }

@@ -18,7 +18,8 @@ use self::history::{Change, History};
 use self::model::{Cluster, Model, Rule};
 use self::store::{BLOCK, SIZE, Store};
 use crate::ceph::Librbd;
-use crate::copy_up::CopyUps;
+use crate::copy_memory::CopyMemory;
+use crate::copy_up::{CopyUps, Parent, Reservation};
 use crate::deallocation::Deallocator;
 use crate::holes::is_hole;
 use crate::large_writes::{LargeWrites, Writer};
@@ -98,11 +99,18 @@ impl World {
         });
         let (_place, turn) = entered.unzip();
         let snapshots_begun = self.model.header_changes() + u64::from(self.model.is_taking_snapshot());
-        let send = |model: &Model, (): &()| {
+        let send = |model: &Model, (): &(), reserved: Option<Reservation<Model>>| {
             assert!(model.room() == Room::Available, "a write starts in a pool that is known to be full");
             let is_in_time = model.header_changes() <= snapshots_begun || !model.has(Rule::SnapshotWaits);
             assert!(is_in_time, "a write starts after a later snapshot");
-            model.change(bytes.clone(), Some(value))
+            let written = model.change(bytes.clone(), Some(value));
+            async {
+                let result = written.await;
+                if let Some(reserved) = reserved {
+                    reserved.end_write(result.is_ok());
+                }
+                result
+            }
         };
         match write::start(&self.model, &self.copy_ups, (offset, len), turn.flatten(), &(), send) {
             write::Write::Refused => Err(Errno::ENOSPC),
@@ -229,8 +237,10 @@ async fn run(seed: u64, event: Option<(Action, u32)>, without: Option<Rule>) -> 
     let (image, space_max) = (format!("{store:?}"), store.is_full.then(|| store.space_max()));
     let model = Cluster::new(store, rng.fork(), event.map_or(0, |it| it.1), without);
     let stored = StoredImage::new(model.clone());
-    let copy_ups =
-        CopyUps::new(stored.clone(), model.has(Rule::CopyUpFirst) && model.state().store.has_parent);
+    // The image may copy one, two or three objects at once.
+    let memory = CopyMemory::new(32 * (1 + seed % 3)).share([].into(), 1);
+    let has_parent = model.has(Rule::CopyUpFirst) && model.state().store.has_parent;
+    let copy_ups = CopyUps::new(stored.clone(), has_parent.then_some(Parent { is_clone: true, memory }));
     let deallocator = Deallocator::new(
         stored.clone(),
         copy_ups.clone(),

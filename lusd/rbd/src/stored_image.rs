@@ -66,7 +66,9 @@ pub(crate) struct StoredImage<O: Osds = RadosImage> {
     probes: Semaphore,
     /// False once a header has shown that the image has no parent. An open image never gains one.
     may_have_parent: AtomicBool,
-    /// The value of [`lusd_ceph::Image::header_changes`] at which a read has last asked about the parent.
+    /// False while the last description says that reads cause no copy-ups.
+    may_copy_on_read: AtomicBool,
+    /// The value of [`lusd_ceph::Image::header_changes`] at which a command has last asked about the parent.
     asked_at: AtomicU64,
     /// The value of [`lusd_ceph::Image::header_changes`] for the last description, unless that is of a mirrored image.
     unmirrored_at: AtomicU64,
@@ -84,6 +86,7 @@ impl<O: Osds> StoredImage<O> {
             next_probe: ArcSwap::default(),
             probes: Semaphore::new(PROBES_MAX),
             may_have_parent: AtomicBool::new(true),
+            may_copy_on_read: AtomicBool::new(true),
             asked_at: AtomicU64::new(u64::MAX),
             unmirrored_at: AtomicU64::new(u64::MAX),
             atomic_copy_up_at: AtomicU64::new(u64::MAX),
@@ -100,6 +103,10 @@ impl<O: Osds> StoredImage<O> {
             crate::spawn_for_lu(async move { image.describe(header_changes).await.is_ok() });
         }
         may_have_parent
+    }
+
+    pub(crate) fn may_copy_on_read(&self) -> bool {
+        self.may_copy_on_read.load(Relaxed)
     }
 
     /// Returns true if the header has been read since its last change, and had no mirror snapshot.
@@ -137,6 +144,7 @@ impl<O: Osds> StoredImage<O> {
         let reading = self.readings.fetch_add(1, SeqCst);
         let (header, data) = self.osds.read_header().await?;
         self.may_have_parent.store(header.has_parent, Relaxed);
+        self.may_copy_on_read.store(header.copies_on_read, Relaxed);
         self.unmirrored_at.store(if header.is_mirrored { u64::MAX } else { header_changes }, Relaxed);
         let is_atomic = !header.has_parent || !header.has_snapshots;
         self.atomic_copy_up_at.store(if is_atomic { header_changes } else { u64::MAX }, Relaxed);

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use lusd_ceph::Errno;
 
 use crate::ceph::Librbd;
-use crate::copy_up::CopyUps;
+use crate::copy_up::{Access, CopyUps, Reservation};
 use crate::space::Room;
 
 /// The result of [`start`].
@@ -19,9 +19,16 @@ pub(crate) enum Write<T, F> {
     Deferred(F),
 }
 
-/// Starts a change of a range. `send` passes it to librbd, and gets `queue`, which is cloned only for a deferred change.
+/// Starts a change of a range. `send` passes it to librbd, and must [end](Reservation::end_write) the reservation
+/// with the change. It also gets `queue`, which is cloned only for a deferred change.
 #[inline]
-pub(crate) fn start<L: Librbd, Q: Clone + Send + Sync, T, S: FnOnce(&L, &Q) -> T + Send, W: Future + Send>(
+pub(crate) fn start<
+    L: Librbd,
+    Q: Clone + Send + Sync,
+    T,
+    S: FnOnce(&L, &Q, Option<Reservation<L>>) -> T + Send,
+    W: Future + Send,
+>(
     image: &L,
     copy_ups: &Arc<CopyUps<L>>,
     (offset, len): (u64, u64),
@@ -30,26 +37,26 @@ pub(crate) fn start<L: Librbd, Q: Clone + Send + Sync, T, S: FnOnce(&L, &Q) -> T
     send: S,
 ) -> Write<T, impl Future<Output = Result<T, Errno>> + Send + use<L, Q, T, S, W>> {
     // A small write to a clone can copy a whole object.
-    let room = if copy_ups.is_clone { image.room() } else { image.room_for_write(len) };
+    let room = if copy_ups.is_clone() { image.room() } else { image.room_for_write(len) };
     if room != Room::Available {
         return Write::Refused;
     }
-    if turn.is_none() && !copy_ups.is_needed(image, offset, len) {
-        return Write::Sent(send(image, queue));
+    if turn.is_none()
+        && let Ok(reservation) = copy_ups.try_prepare(image, Access::Write, (offset, len))
+    {
+        return Write::Sent(send(image, queue, reservation));
     }
     let (image, copy_ups, queue) = (image.clone(), copy_ups.clone(), queue.clone());
     let preparation = image.prepare_write();
     Write::Deferred(async move {
-        let require_room = || if image.room() == Room::Available { Ok(()) } else { Err(Errno::ENOSPC) };
         if let Some(turn) = turn {
             turn.await;
-            require_room()?;
         }
-        if copy_ups.is_needed(&image, offset, len) {
-            copy_ups.run(&image, offset, len).await?;
-            require_room()?;
+        let reservation = copy_ups.prepare(&image, Access::Write, (offset, len)).await?;
+        if image.room() != Room::Available {
+            return Err(Errno::ENOSPC);
         }
-        let sent = send(&image, &queue);
+        let sent = send(&image, &queue, reservation);
         drop(preparation);
         Ok(sent)
     })

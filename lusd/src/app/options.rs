@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use lus_map::{Code, HealthSubject};
-use lusd_ceph::Cluster;
+use lusd_ceph::{CALLBACK_THREADS, CALLBACK_THREADS_MIN, Cluster};
 use lusd_common::health::HealthChecks;
 use tracing::{info, warn};
 
@@ -18,8 +18,8 @@ const CENTRAL: &str = "monitors";
 const WATCH_TIMEOUT: &str = "osd_client_watch_timeout";
 /// The daemon pings those watches every 3 s.
 const WATCH_TIMEOUT_MIN_S: u64 = 5;
-/// Interval at which [`WATCH_TIMEOUT`] is read from the monitors.
-const WATCH_TIMEOUT_INTERVAL: Duration = Duration::from_secs(15);
+/// Interval at which Ceph's options are read from the monitors.
+const INTERVAL: Duration = Duration::from_secs(15);
 
 /// Merges in the options from the monitors' configuration database. If the daemon lacks the caps to read it, the local
 /// configuration is used alone.
@@ -29,9 +29,8 @@ pub(super) async fn with_central(
     environment: &Environment,
     health_checks: &HealthChecks,
 ) -> anyhow::Result<Config> {
-    let command = serde_json::json!({ "prefix": "config get", "who": config.name, "format": "json" });
     let about = HealthSubject::Named(CENTRAL.to_owned());
-    match control.mon_command(command.to_string()).await {
+    match control.mon_command(config_get(&config.name)).await {
         Ok((json, _)) => {
             health_checks.clear(Code::DaemonOption, &about);
             Ok(config.with_central(&json, environment.cores)?)
@@ -47,15 +46,36 @@ pub(super) async fn with_central(
     }
 }
 
-/// Reports a watch timeout that is too short, until it is dropped. The value comes from the monitors' options for all
-/// OSDs, or else from this node's ceph.conf.
-pub(super) async fn monitor_watch_timeout(control: Cluster, health_checks: Arc<HealthChecks>) {
+/// Reports options of Ceph that endanger the daemon, until the future is dropped. The watch timeout comes from the monitors'
+/// options for all OSDs, or else from this node's ceph.conf.
+pub(super) async fn monitor_ceph_options(control: Cluster, health_checks: Arc<HealthChecks>) {
     loop {
         let of_osds = osd_options(&control).await.unwrap_or_default();
         let central = of_osds[WATCH_TIMEOUT]["value"].as_str().map(str::to_owned);
         let value = central.or_else(|| control.conf_get(WATCH_TIMEOUT).ok());
         report_watch_timeout(value.and_then(|value| value.parse().ok()), &health_checks);
-        tokio::time::sleep(WATCH_TIMEOUT_INTERVAL).await;
+        if let Ok((json, _)) = control.mon_command(config_get(control.name())).await {
+            report_callback_threads(&serde_json::from_slice(&json).unwrap_or_default(), &health_checks);
+        }
+        tokio::time::sleep(INTERVAL).await;
+    }
+}
+
+fn config_get(name: &str) -> String {
+    serde_json::json!({ "prefix": "config get", "who": name, "format": "json" }).to_string()
+}
+
+/// librados aborts if this option disappears from `own`, the monitors' options for this daemon.
+fn report_callback_threads(own: &serde_json::Value, health_checks: &HealthChecks) {
+    let about = HealthSubject::Named(CALLBACK_THREADS.to_owned());
+    if let Some(section @ ("global" | "client")) = own[CALLBACK_THREADS]["section"].as_str() {
+        let text = format!(
+            "removing {CALLBACK_THREADS} for {section} would abort this daemon; once no daemon runs 1.0.0-rc.1, run: \
+             ceph config set client.lus {CALLBACK_THREADS} {CALLBACK_THREADS_MIN}"
+        );
+        health_checks.raise(Code::DaemonOption, about, text);
+    } else {
+        health_checks.clear(Code::DaemonOption, &about);
     }
 }
 

@@ -156,7 +156,7 @@ pub const OPTIONS: &[OptionSpec] = &[
         Kind::Count(0, 16),
         "0",
         "number of messenger and callback threads in each RADOS client for image I/O; 0: a quarter of the cores, \
-         divided by the number of clients, from 1 to 4",
+         divided by the number of clients, from 1 to 4. A client has at least two callback threads",
     ),
     row(
         "lus_large_write_limit",

@@ -23,7 +23,7 @@ _TGT_END_S = 5
 _WARM_UP = ("--rw=randread", "--bs=4k", "--iodepth=4", f"--size={SIZE}", "--number_ios=256", "--randrepeat=0", f"--numjobs={os.cpu_count()}")
 _WARM_UP_S = 15  # for lusd's native path to come up
 _WATCH_S = 45  # an image that a client left open has its watch for 30 s
-# One librbd for all who use it: these are what lusd sets (lusd/ceph/src/rados/options.rs; lus_data_client_threads is 1). Without the cache a write that was
+# One librbd for all who use it: these are what lusd sets (lusd/ceph/src/rados/options.rs), except that lusd needs two callback threads. Without the cache a write that was
 # acknowledged is on the OSDs, for everybody; one thread each is what costs least for an operation. So the limit is that of the same librbd.
 LIBRBD = {"rbd_cache": "false", "librados_thread_count": "1", "ms_async_op_threads": "1", "ms_tcp_prefetch_max_size": "32768"}
 # What nobody may have to gain a figure with: Ceph's own defaults, but for the cache, which would acknowledge what is not on the OSDs.

@@ -6,4 +6,5 @@ pub(crate) mod init;
 pub(crate) mod location;
 pub(crate) mod orch;
 pub(crate) mod portal;
+mod thread_option;
 pub(crate) mod upgrade;

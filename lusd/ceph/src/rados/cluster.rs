@@ -14,7 +14,6 @@ use std::{
 };
 
 use lusd_ceph_sys as sys;
-use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::{
@@ -22,7 +21,10 @@ use crate::{
     error::{check, cstring, name_cstring},
     rados::config_file::check_config_files,
     rados::descriptors::Descriptors,
-    rados::options::{DEFAULTS, IMAGE_SAFETY, JOURNAL_PAYLOAD, MISSING_IN_OLD_RELEASES, THROTTLES},
+    rados::options::{
+        CALLBACK_THREADS, CALLBACK_THREADS_MIN, DEFAULTS, FIXED, IMAGE_SAFETY, JOURNAL_PAYLOAD,
+        MISSING_IN_OLD_RELEASES, THROTTLES,
+    },
     rados::pending::Pending,
     rados::pool_limit::{Service, blocking, blocking_with, permit},
     rbd::scheduler,
@@ -31,7 +33,6 @@ use crate::{
 
 /// Maximum length of an option value read from librados.
 const CONF_VALUE_MAX_BYTES: usize = 1 << 20;
-const CALLBACK_THREADS: &str = "librados_thread_count";
 /// Buffer size for an fsid: 36 characters and a NUL.
 const FSID_BYTES: usize = 37;
 
@@ -70,8 +71,6 @@ pub(crate) struct Inner {
     for_images: bool,
     closed: watch::Sender<bool>,
     replies: AtomicU64,
-    /// Held while librados replaces its callback threads.
-    replacing_threads: Mutex<()>,
 }
 
 // SAFETY: librados locks internally, so a rados_t may be used from several threads at once.
@@ -192,7 +191,6 @@ impl Cluster {
             for_images: options.for_images,
             closed: watch::Sender::new(false),
             replies: AtomicU64::new(0),
-            replacing_threads: Mutex::default(),
         };
         std::mem::forget(handle); // `inner` shuts it down now
         Ok(Cluster { inner: Arc::new(inner) })
@@ -249,20 +247,6 @@ impl Cluster {
     /// [`Errno::ENOENT`] for an option that Ceph does not know, which includes the `lus_*` options.
     pub fn conf_get(&self, option: &str) -> Result<String> {
         conf_get(self.inner.handle, option)
-    }
-
-    /// Gives the client at least `count` callback threads, and returns whether it had fewer. Blocks until the old threads
-    /// have ended, so none of them may be waiting for another.
-    pub(crate) fn raise_callback_threads(&self, count: u32) -> Result<bool> {
-        let _replacing = self.inner.replacing_threads.lock();
-        if self.conf_get(CALLBACK_THREADS)?.parse().is_ok_and(|current: u32| current >= count) {
-            return Ok(false);
-        }
-        let name = name_cstring("option name", CALLBACK_THREADS)?;
-        let value = cstring("option value", &count.to_string())?;
-        // SAFETY: the handle is live and the strings are NUL-terminated.
-        let rc = unsafe { sys::rados_conf_set(self.inner.handle, name.as_ptr(), value.as_ptr()) };
-        check("rados_conf_set", CALLBACK_THREADS, rc).map(|_| true)
     }
 
     /// Fails if one of this client's options makes image I/O unsafe.
@@ -429,18 +413,34 @@ fn configure(handle: &Handle, options: &ClusterOptions) -> Result<()> {
         check_config_files(&conf_get(handle.0, option).unwrap_or_default())?;
     }
     if options.for_images {
-        for (option, value) in IMAGE_SAFETY {
-            match conf_set(handle, option, &cstring("option value", value)?) {
-                Err(error) if error.is_not_found() && MISSING_IN_OLD_RELEASES.contains(&option) => {}
-                set => set?,
-            }
-        }
+        set_all(handle, &IMAGE_SAFETY)?;
         for option in THROTTLES {
             conf_set(handle, option, c"0")?;
         }
         conf_set(handle, JOURNAL_PAYLOAD.0, JOURNAL_PAYLOAD.1)?;
         for default in DEFAULTS {
             replace_default(handle, default)?;
+        }
+    }
+    set_all(handle, &FIXED)?;
+    if conf_get(handle.0, CALLBACK_THREADS)?.parse().is_ok_and(|count: usize| count < CALLBACK_THREADS_MIN) {
+        set_all(handle, &[(CALLBACK_THREADS, &CALLBACK_THREADS_MIN.to_string())])?;
+    }
+    // A value that the client has set overrides that of the monitors.
+    for option in options.local_options() {
+        match conf_get(handle.0, option) {
+            Err(error) if error.is_not_found() => {}
+            value => set_all(handle, &[(option, &value?)])?,
+        }
+    }
+    Ok(())
+}
+
+fn set_all(handle: &Handle, options: &[(&str, &str)]) -> Result<()> {
+    for (option, value) in options {
+        match conf_set(handle, option, &cstring("option value", value)?) {
+            Err(error) if error.is_not_found() && MISSING_IN_OLD_RELEASES.contains(option) => {}
+            set => set?,
         }
     }
     Ok(())

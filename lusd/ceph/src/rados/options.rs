@@ -16,22 +16,39 @@ use crate::MonitorList;
 /// - `rbd_blocklist_expire_seconds`: with any other value, breaking a lock fails with EINVAL and fences nothing
 ///   (16.2.15).
 /// - `rbd_read_from_replica_policy`: a replica may return stale data.
-/// - `rados_replica_read_policy`: the same for all reads of the client, since Ceph 20.
 /// - `rbd_disable_zero_copy_writes`: a zero-copy write completes only when the messenger releases its buffers. In tests
 ///   on 16.2.15, such a write that was in flight when the client was fenced did not complete within a minute. Zero copy
 ///   would save 15 % of the CPU time of a 256 KiB write.
-pub(crate) const IMAGE_SAFETY: [(&str, &str); 8] = [
+pub(crate) const IMAGE_SAFETY: [(&str, &str); 7] = [
     ("rbd_auto_exclusive_lock_until_manual_request", "false"),
     ("rbd_cache", "false"),
     ("rbd_persistent_cache_mode", "disabled"),
     ("rbd_blocklist_on_break_lock", "true"),
     ("rbd_blocklist_expire_seconds", "0"),
     ("rbd_read_from_replica_policy", "default"),
-    ("rados_replica_read_policy", "default"),
     ("rbd_disable_zero_copy_writes", "true"),
 ];
 
-/// The [`IMAGE_SAFETY`] options that older Ceph releases lack. Those releases behave as if the safe value were set.
+/// The options that every client has, whatever the configuration says.
+///
+/// - `rados_replica_read_policy`: a replica may return stale data, and discards the acknowledgement of a notification.
+/// - `rbd_op_threads`: with more than librados has, the open of an image replaces the callback threads. For a clone's
+///   parent that happens on one of them, which aborts the process.
+pub(crate) const FIXED: [(&str, &str); 2] =
+    [("rados_replica_read_policy", "default"), ("rbd_op_threads", "1")];
+
+/// The option for the number of librados's callback threads.
+pub const CALLBACK_THREADS: &str = "librados_thread_count";
+
+/// The fewest callback threads that a client has, and Ceph's default. When librbd looks for a missing pool or unprotects a
+/// snapshot, one of them waits until another has handled the monitors' reply. These waits share a strand, so only one blocks at
+/// a time.
+pub const CALLBACK_THREADS_MIN: usize = 2;
+
+/// The options that no client takes from the monitors, with the reasons.
+const LOCAL: &str = include_str!("local_options.txt");
+
+/// The options that older Ceph releases lack. Those releases behave as if the safe value were set.
 pub(crate) const MISSING_IN_OLD_RELEASES: [&str; 1] = ["rados_replica_read_policy"];
 
 /// The objecter's limits on in-flight operations and bytes, which are disabled (0) for image I/O. At a limit,
@@ -69,6 +86,8 @@ pub struct ClusterOptions {
     pub argv: Vec<String>,
     /// The monitors that a client of this program has seen last.
     pub monitors: MonitorList,
+    /// The options that this client does not take from the monitors, besides those that no client does.
+    pub local: &'static [&'static str],
     /// Whether to set and verify the options that image I/O requires.
     pub(crate) for_images: bool,
 }
@@ -84,6 +103,7 @@ impl ClusterOptions {
             options: vec![("admin_socket".into(), String::new())],
             argv: Vec::new(),
             monitors: MonitorList::default(),
+            local: &[],
             for_images: false,
         }
     }
@@ -124,16 +144,19 @@ impl ClusterOptions {
             .fold(self, |options, name| options.option(name, timeout.as_secs().to_string()))
     }
 
-    /// Tunes the client for the data path: librados gets `threads` callback threads and `threads` messenger threads
-    /// (Ceph's defaults are 2 and 3).
-    ///
-    /// Measured on two cores, a 4 KiB read at depth 32 costs 28 us of CPU with one thread each, 35 us with the
-    /// defaults, and 43 us with fio's rbd engine. More threads help only once one is saturated, above about 30,000
-    /// IOPS.
+    /// Tunes the client for the data path: librados gets `threads` messenger threads, and as many callback threads but at
+    /// least [`CALLBACK_THREADS_MIN`]. Each further thread costs CPU time, and helps only once one is saturated, above
+    /// about 30,000 IOPS.
     #[must_use]
     pub fn tuned(self, threads: usize) -> ClusterOptions {
         let threads = threads.max(1).to_string();
-        self.option("librados_thread_count", threads.clone()).option("ms_async_op_threads", threads)
+        self.option(CALLBACK_THREADS, threads.clone()).option("ms_async_op_threads", threads)
+    }
+
+    /// The names of the options that keep their local values.
+    pub(crate) fn local_options(&self) -> impl Iterator<Item = &'static str> {
+        let lines = LOCAL.lines().filter(|line| !line.starts_with('#'));
+        lines.flat_map(str::split_whitespace).chain(self.local.iter().copied())
     }
 
     /// Adds one option.

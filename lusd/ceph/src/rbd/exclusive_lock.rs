@@ -31,7 +31,6 @@ impl Image {
             watch.quiesces.enable_flush();
         }
         self.call("rbd_lock_acquire", |inner| {
-            inner.add_threads_for_journal();
             // SAFETY: live handle.
             let rc = unsafe { sys::rbd_lock_acquire(inner.raw(), sys::RBD_LOCK_MODE_EXCLUSIVE) };
             check("rbd_lock_acquire", inner.name(), rc).map(drop)

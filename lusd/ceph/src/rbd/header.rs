@@ -121,6 +121,8 @@ pub struct SnapshotEntry {
     pub uses_parent: bool,
     /// Whether the snapshot has clones or is protected. True if the header does not say.
     pub is_in_use: bool,
+    /// Whether the snapshot is protected. True if the header does not say.
+    pub is_protected: bool,
     /// False if the snapshot's object map is marked as invalid, or the header does not say.
     pub has_valid_object_map: bool,
     /// For a mirror snapshot, the UUIDs of the peers that still need it.
@@ -206,6 +208,7 @@ impl SnapshotEntry {
                 kind: SnapshotKind::Unknown,
                 uses_parent: true,
                 is_in_use: true,
+                is_protected: true,
                 ..Self::default()
             });
         }
@@ -240,6 +243,7 @@ impl SnapshotEntry {
             kind,
             uses_parent: body.byte()? != 0,
             is_in_use: protection != 0 || children > 0,
+            is_protected: protection != 0,
             has_valid_object_map: flags & OBJECT_MAP_INVALID == 0,
             mirror_peers,
             mirror,

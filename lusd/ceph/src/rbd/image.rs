@@ -236,8 +236,7 @@ impl Inner {
             self.size.store(size, Ordering::Relaxed);
         }
         self.updates.send_replace(self.size());
-        // Journaling can be enabled between the open and the acquisition of the lock.
-        result.map(|_| self.add_threads_for_journal())
+        result.map(drop)
     }
 
     fn new(raw: sys::rbd_image_t, name: String, id: String, mode: OpenMode, pool: Option<Pool>) -> Inner {

@@ -24,6 +24,7 @@ const OTHER_LIMITS: [&str; 4] =
     ["rbd_qos_iops_limit", "rbd_qos_read_iops_limit", "rbd_qos_write_iops_limit", "rbd_qos_read_bps_limit"];
 /// The number of mirror snapshots that librbd keeps for a peer.
 const MIRROR_SNAPSHOT_LIMIT: &str = "rbd_mirroring_max_mirroring_snapshots";
+const COPY_ON_READ: &str = "rbd_clone_copy_on_read";
 
 /// The names of the librbd options that LUS checks, and that [`ImageOptions`] therefore stores.
 pub(crate) fn checked() -> impl Iterator<Item = &'static str> {
@@ -31,6 +32,7 @@ pub(crate) fn checked() -> impl Iterator<Item = &'static str> {
         JOURNAL_PAYLOAD.0,
         MAX_DELAY.0,
         MIRROR_SNAPSHOT_LIMIT,
+        COPY_ON_READ,
     ])
 }
 
@@ -104,6 +106,13 @@ impl ImageOptions {
     /// The number of mirror snapshots that librbd keeps for a peer.
     pub(crate) fn mirror_snapshot_limit(&self) -> Option<usize> {
         number(&self.0.get(MIRROR_SNAPSHOT_LIMIT)?.0)?.try_into().ok()
+    }
+
+    /// Whether a read from a clone's parent may make librbd copy the object up.
+    pub fn copies_on_read(&self) -> bool {
+        self.0
+            .get(COPY_ON_READ)
+            .is_some_and(|(value, _)| !value.eq_ignore_ascii_case("false") && value != "0")
     }
 
     /// Whether the scheduler's delay is the one that LUS sets by default.

@@ -456,6 +456,13 @@ impl Image {
         errno.map_err(|errno| SubmitError { errno, buffers: OpBuffers::None })
     }
 
+    /// If a snapshot holds new changes back now, returns a future that completes when it lets them pass.
+    pub fn end_of_hold(&self) -> Option<impl Future<Output = ()> + Send + use<>> {
+        let (sender, ended) = oneshot::channel::<()>();
+        defer(self.admit_change().err()?, move || drop(sender));
+        Some(async { ended.await.unwrap_or_default() })
+    }
+
     /// Lets a change pass to librbd. The error is the header watch, if that holds new changes.
     #[inline]
     fn admit_change(&self) -> Result<Option<Admission<'_>>, &HeaderWatch> {

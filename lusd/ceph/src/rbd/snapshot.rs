@@ -310,7 +310,8 @@ fn clones(image: sys::rbd_image_t, name: &str) -> Result<Vec<LinkedImage>> {
         }
         check("rbd_list_children3", name, rc)?;
         let filled = count.min(capacity);
-        let listed = images[..filled].iter().map(linked).collect();
+        // A clone in a deleted pool has no pool name. librbd detaches it when it removes the snapshot.
+        let listed = images[..filled].iter().map(linked).filter(|clone| !clone.pool.is_empty()).collect();
         // SAFETY: librbd filled these entries, and they are freed once.
         unsafe { sys::rbd_linked_image_spec_list_cleanup(images.as_mut_ptr(), filled) };
         return Ok(listed);

@@ -27,7 +27,7 @@ async fn own(pool: &Pool, id: &str) -> Image {
 }
 
 #[tokio::test]
-async fn owner_with_one_callback_thread_unprotects_snapshots_of_several_journaled_images_at_once() {
+async fn owner_with_the_fewest_callback_threads_unprotects_snapshots_of_several_journaled_images_at_once() {
     let (pool, owners_pool) = (pool().await, pool().await);
     let features = Some(Features::LAYERING | Features::EXCLUSIVE_LOCK | Features::JOURNALING);
     let mut requests = tokio::task::JoinSet::new();

@@ -16,9 +16,9 @@ use lusd_ceph::{
     Locker, MirrorState, OpenMode, OwnerNote, OwnerNotes, Pool,
 };
 use lusd_common::health::HealthChecks;
-use lusd_rbd::RbdBackend;
 use lusd_rbd::native::NativeClient;
 use lusd_rbd::space::{ImageSpace, PoolSpaces};
+use lusd_rbd::{CopyMemory, Parent, RbdBackend};
 use lusd_scsi::Operation;
 use parking_lot::Mutex;
 
@@ -43,6 +43,8 @@ pub struct Ceph {
     pub native: Arc<lusd_native::Service>,
     /// The daemon's limit on large writes.
     pub large_writes: Arc<lusd_rbd::LargeWrites>,
+    /// The daemon's limits on the memory of copy-ups.
+    pub copy_memory: Arc<CopyMemory>,
     /// The daemon's health checks, which report full pools.
     pub health_checks: Arc<HealthChecks>,
     /// How long writes wait in a full pool, for those health checks.
@@ -55,7 +57,7 @@ impl Rados for Ceph {
             let cluster = Cluster::connect(self.options.clone()).await?;
             let native = NativeClient::new(self.native.clone(), self.large_writes.clone(), &cluster);
             let spaces = PoolSpaces::new(self.health_checks.clone(), self.full_pool_wait.clone());
-            Ok(wrap(cluster, Some(native), spaces)?)
+            Ok(wrap(cluster, Some(native), spaces, self.copy_memory.clone())?)
         })
     }
 
@@ -83,21 +85,23 @@ struct CephClient {
     pool_options: Arc<PoolOptions>,
     access: Arc<PoolAccess>,
     spaces: PoolSpaces,
+    copy_memory: Arc<CopyMemory>,
     native: Option<NativeClient>,
 }
 
-/// Wraps a connected cluster handle as a [`DataClient`] without native reads.
+/// Wraps a connected cluster handle as a [`DataClient`] without native reads, whose images copy one object up at a time.
 ///
 /// # Errors
 /// Fails if the client's address is not valid for the map.
 pub fn client(cluster: Cluster) -> Result<DataClient, lus_map::InvalidName> {
-    wrap(cluster, None, PoolSpaces::default())
+    wrap(cluster, None, PoolSpaces::default(), CopyMemory::new(0))
 }
 
 fn wrap(
     cluster: Cluster,
     native: Option<NativeClient>,
     spaces: PoolSpaces,
+    copy_memory: Arc<CopyMemory>,
 ) -> Result<DataClient, lus_map::InvalidName> {
     let addr = cluster.address().to_string().parse()?;
     Ok(Arc::new(CephClient {
@@ -107,6 +111,7 @@ fn wrap(
         pool_options: Arc::default(),
         access: Arc::default(),
         spaces,
+        copy_memory,
         native,
     }))
 }
@@ -239,10 +244,11 @@ impl RadosClient for CephClient {
                         .ok_or(error);
                 }
             };
-            let (features, mirror, space) = tokio::join!(
+            let (features, mirror, space, versions) = tokio::join!(
                 image.features(),
                 image.mirror_state(),
-                self.spaces.of_image(spec.to_string(), &pool, &chain.header)
+                self.spaces.of_image(spec.to_string(), &pool, &chain.header),
+                versions_copied(&pool, image_id, &chain)
             );
             let features = features?;
             let object_map =
@@ -263,6 +269,8 @@ impl RadosClient for CephClient {
                     journal_entry_bytes: Mutex::default(),
                     chain: Arc::new(chain),
                     space: space?,
+                    copy_memory: self.copy_memory.clone(),
+                    versions_copied: versions?,
                     access: self.access.clone(),
                     block_size: lu.block_size.bytes().into(),
                     native: self.native.clone(),
@@ -276,6 +284,14 @@ impl RadosClient for CephClient {
         let cluster = self.cluster.clone();
         drop(self);
         Box::pin(cluster.shutdown())
+    }
+}
+
+/// The number of versions of an object that one copy-up can hold. A migration also copies those of the snapshots.
+async fn versions_copied(pool: &Pool, image_id: &str, chain: &Chain) -> Result<u64, Error> {
+    match chain.header.migration {
+        Some(_) => Ok(1 + pool.snapshot_entries(image_id).await?.len() as u64),
+        None => Ok(1),
     }
 }
 
@@ -293,6 +309,8 @@ struct CephImage {
     journal_entry_bytes: Mutex<Option<u64>>,
     space: Arc<ImageSpace>,
     access: Arc<PoolAccess>,
+    copy_memory: Arc<CopyMemory>,
+    versions_copied: u64,
     block_size: u64,
     native: Option<NativeClient>,
 }
@@ -356,12 +374,18 @@ impl OpenImage for CephImage {
     }
 
     fn backend(&self) -> Box<dyn Backend> {
+        let Chain { header, pools, .. } = &*self.chain;
+        let parent = (header.parent.is_some() || header.migration.is_some()).then(|| {
+            let object_bytes = header.layout.object_size * self.versions_copied;
+            let memory = self.copy_memory.share(pools.iter().map(|pool| pool.id).collect(), object_bytes);
+            Parent { is_clone: header.parent.is_some(), memory }
+        });
         Box::new(RbdBackend::new(
             self.image.clone(),
             self.pool.clone(),
             self.space.clone(),
             self.block_size,
-            self.chain.header.parent.is_some(),
+            parent,
             self.native.clone(),
         ))
     }
@@ -426,10 +450,10 @@ impl ImageSnapshots for CephSnapshots {
     }
 
     fn is_in_use<'a>(&'a self, name: &'a str) -> Boxed<'a, Result<Option<bool>, Error>> {
-        // The header counts a snapshot's clones. Listing them would need caps for their pools.
         Box::pin(async move {
             let entries = self.pool.snapshot_entries(self.image.id()).await?;
-            Ok(entries.iter().find(|entry| entry.is_named(name)).map(|it| it.is_in_use))
+            let Some(entry) = entries.iter().find(|entry| entry.is_named(name)) else { return Ok(None) };
+            self.pool.is_snapshot_needed(self.image.id(), entry).await.map(Some)
         })
     }
 

@@ -150,6 +150,14 @@ impl Librbd for Model {
         self.state().store.layout
     }
 
+    fn size(&self) -> u64 {
+        SIZE
+    }
+
+    fn end_of_hold(&self) -> Option<impl Future<Output = ()> + Send> {
+        None::<std::future::Ready<()>>
+    }
+
     fn header_changes(&self) -> u64 {
         self.state().header_changes
     }
@@ -181,9 +189,9 @@ impl Librbd for Model {
         self.change(offset..offset + len, is_thick.then_some(0))
     }
 
-    async fn copy_up(&self, parts: Vec<Part>) -> Result<(), Errno> {
+    async fn copy_up(&self, parts: &[Part]) -> Result<(), Errno> {
         let mut result = Ok(());
-        for Part { offset, .. } in parts {
+        for &Part { offset, .. } in parts {
             result = result.and(self.request(|store| store.copy_up(store.locate(offset).0)).await);
         }
         result
@@ -220,6 +228,7 @@ impl Osds for Model {
                     && store.listed.is_some()
                     && self.has(Rule::UnlistedObjects),
                 has_parent: store.has_parent,
+                copies_on_read: false,
                 has_snapshots: store.has_snapshots,
                 is_mirrored: store.copy.is_some() && self.has(Rule::MirrorMarkers),
             })

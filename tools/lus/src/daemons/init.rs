@@ -126,6 +126,11 @@ pub(crate) async fn run(global: &Global, args: &InitArgs) -> Result<Reply> {
         }),
         Err(failure) => Err(failure),
     };
+    let protected = async {
+        let reply = reply?;
+        Ok(super::thread_option::store(&session, &*session.map().await?, reply).await)
+    };
+    let reply: Result<Reply> = protected.await;
     session.close().await;
     Ok(placement.into_iter().fold(reply?, Reply::note))
 }

@@ -77,7 +77,8 @@ impl UpgradeCommand {
                 Ok(reply(&map, upgrade))
             }
             Self::Finish { yes_i_really_mean_it: anyway } => {
-                Ok(session.change(|map, origin| finish(map, origin, VERSION, anyway)).await?.into_reply())
+                let finished = session.change(|map, origin| finish(map, origin, VERSION, anyway)).await?;
+                Ok(super::thread_option::store(session, &*session.map().await?, finished.into_reply()).await)
             }
         }
     }
