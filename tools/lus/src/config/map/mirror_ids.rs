@@ -133,15 +133,14 @@ impl LocalIds {
         image_id: &str,
         wanted: &[&String],
     ) -> Result<bool> {
-        let ids = self.of(pool).await?;
-        match ids.get(image_id).cloned() {
-            None => Ok(ids.values().any(|id| wanted.contains(&id))),
+        match self.of(pool).await?.get(image_id).cloned() {
+            None => Ok(self.find(pool, wanted).await?.is_some()),
             Some(id) => Ok(!wanted.contains(&&id) && !self.had(pool, image_id, &id, wanted).await?),
         }
     }
 
-    /// The present name of the image with the global IDs `wanted`.
-    pub(super) async fn name_of(&mut self, pool: &Pool, wanted: &[&String]) -> Result<Option<ImageSpec>> {
+    /// The ID of the image that has or had one of the global IDs `wanted`.
+    async fn find(&mut self, pool: &Pool, wanted: &[&String]) -> Result<Option<String>> {
         let ids = self.of(pool).await?.clone();
         let mut found = ids.iter().find(|(_, id)| wanted.contains(id)).map(|(image_id, _)| image_id);
         for (image_id, id) in &ids {
@@ -149,8 +148,13 @@ impl LocalIds {
                 found = Some(image_id);
             }
         }
-        let Some(image_id) = found else { return Ok(None) };
-        Ok(match pool.find_images(std::slice::from_ref(image_id)).await?.pop() {
+        Ok(found.cloned())
+    }
+
+    /// The present name of the image with the global IDs `wanted`.
+    pub(super) async fn name_of(&mut self, pool: &Pool, wanted: &[&String]) -> Result<Option<ImageSpec>> {
+        let Some(image_id) = self.find(pool, wanted).await? else { return Ok(None) };
+        Ok(match pool.find_images(&[image_id]).await?.pop() {
             Some(ImageLocation::Named(name)) => ImageSpec::new(pool.name(), pool.namespace(), &name).ok(),
             _ => None,
         })
