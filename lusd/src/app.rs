@@ -399,8 +399,11 @@ async fn register(
     );
     native.set_paths(config.native_paths());
     // Each tick pings the watch of every open image. Unlike the map's watch, those last for 30 s by default.
-    let options =
-        options.for_images().tuned(config.data_client_threads).option("objecter_tick_interval", "3");
+    let options = options
+        .for_images()
+        .without_eviction()
+        .tuned(config.data_client_threads)
+        .option("objecter_tick_interval", "3");
     let large_writes = lusd_rbd::LargeWrites::new(config.large_write_limit as u64);
     let rados: Arc<dyn Rados> = Arc::new(Ceph {
         options,

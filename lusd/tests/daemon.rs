@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use lus_map::change::lu::move_to;
 use lus_map::{DaemonId, Epoch, Lu, LuState};
-use lusd_ceph::{Image, OpenMode, WriteOp};
+use lusd_ceph::{Cluster, ClusterOptions, Image, OpenMode, WatchEvent, WriteOp};
 use rustix::process::Signal;
 use support::{Daemon, Fixture, ceph, served_by, until};
 
@@ -128,6 +128,46 @@ async fn daemon_waits_for_a_non_lus_client_to_release_the_image_lock() {
     foreign.close().await.unwrap();
     daemon.until_log("serving").await;
     daemon.stop().await;
+    fixture.remove(&["x"]).await;
+}
+
+/// librbd breaks the lock of a holder without a watch, unless the monitors reject its command for the blocklist.
+#[tokio::test(flavor = "multi_thread")]
+async fn daemon_does_not_evict_a_client_that_agrees_to_release_the_lock_and_then_stops_responding() {
+    let fixture = Fixture::new().await;
+    fixture.user("a", MON_CAPS);
+    fixture.image("x").await;
+    let mut daemon = fixture.start("a", &[]);
+    daemon.until_log("serving").await;
+    daemon.stop().await;
+
+    let holder = Cluster::connect(ClusterOptions::from_env().for_images()).await.unwrap();
+    let holders_pool = holder.pool("rbd", None).await.unwrap();
+    let image = Image::open(&holders_pool, &fixture.image_name("x"), OpenMode::ReadWrite).await.unwrap();
+    image.lock_acquire().await.unwrap();
+    let (address, header) = (holder.address().to_string(), image.header_object());
+    // This ends the holder's watch at once, and another watch agrees in its place.
+    ceph(&["osd", "blocklist", "add", &address, "600"]);
+    let pool = fixture.cluster.pool("rbd", None).await.unwrap();
+    let mut watch = pool.watch(&header, Duration::from_secs(30)).await.unwrap();
+    let mut daemon = fixture.start("a", &[]);
+    while let WatchEvent::Notify(notify) = watch.next().await {
+        const REQUEST_LOCK: u8 = 2;
+        if notify.payload().get(6) == Some(&REQUEST_LOCK) {
+            notify.ack(&[1, 1, 4, 0, 0, 0, 0, 0, 0, 0]).unwrap();
+            break;
+        }
+    }
+    watch.close().await.unwrap();
+    daemon.until_log("has agreed to release").await;
+    daemon.until_log(&format!("foreign lock holder {address}")).await;
+    fixture.until_locked("x", Some(&address)).await;
+
+    let locker = pool.list_lockers(&header, "rbd_lock").await.unwrap().remove(0);
+    pool.break_lock(&header, "rbd_lock", &locker.client, &locker.cookie).await.unwrap();
+    daemon.until_log("serving").await;
+    daemon.stop().await;
+    let _ = image.close().await;
     fixture.remove(&["x"]).await;
 }
 

@@ -1,5 +1,5 @@
 //! Map changes that record fencing: a RADOS client, possibly not a daemon's, was blocklisted, or was blocklisted again
-//! after its blocklist entry disappeared.
+//! after its blocklist entry disappeared. A client outside LUS is only asked for the lock, which is recorded too.
 
 use std::collections::BTreeSet;
 
@@ -7,22 +7,36 @@ use super::daemon::{current, trim_fenced};
 use crate::change::{Change, Draft, Refusal, truncate};
 use crate::increment::{Increment, Origin};
 use crate::map::LusMap;
-use crate::map::events::STORED_FENCE_PREFIX;
+use crate::map::events::{STORED_FENCE_PREFIX, STORED_LOCK_PREFIX};
 use crate::model::Fenced;
 use crate::model::key::InstanceKey;
-use crate::value::id::ClientAddr;
+use crate::value::id::{ClientAddr, LuId};
 
 /// Adds a history entry saying that a RADOS client was blocklisted, and why. Only the map's epoch changes.
 ///
 /// # Errors
 /// Never fails. The `Result` with [`Refusal`] is the common signature of change functions.
 pub fn note(map: &LusMap, origin: &Origin, addr: &ClientAddr, reason: &str) -> Result<Change, Refusal> {
-    let mut why = format!("{STORED_FENCE_PREFIX}{addr}: {reason}");
+    let why = format!("{STORED_FENCE_PREFIX}{addr}: {reason}");
+    Ok(history_entry(map, origin, why, format!("recorded that {addr} is fenced")))
+}
+
+/// Adds a history entry saying how the owner of `lu` got the image's lock. Only the map's epoch changes.
+///
+/// # Errors
+/// Never fails.
+pub fn note_lock(map: &LusMap, origin: &Origin, lu: &LuId, reason: &str) -> Result<Change, Refusal> {
+    Ok(history_entry(map, origin, format!("{STORED_LOCK_PREFIX}{lu}: {reason}"), reason.to_owned()))
+}
+
+fn history_entry(map: &LusMap, origin: &Origin, mut why: String, message: String) -> Change {
     truncate(&mut why);
     let mut origin = origin.clone();
     truncate(&mut origin.who);
-    let increment = Increment { epoch: map.epoch().next(), why, origin, changes: Vec::new() };
-    Ok(Change::Make { increment, message: format!("recorded that {addr} is fenced") })
+    Change::Make {
+        increment: Increment { epoch: map.epoch().next(), why, origin, changes: Vec::new() },
+        message,
+    }
 }
 
 /// Records that the daemon instance `by` fenced (blocklisted) a RADOS client for `reason`. The fence is stored in the

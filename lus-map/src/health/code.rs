@@ -210,10 +210,10 @@ codes! {
          reopen it with the command shown by lus health detail";
     ForeignHolder "LUS_FOREIGN_HOLDER" Err, "1 logical unit is locked by a non-LUS client", "{} logical units are locked by non-LUS \
      clients",
-        "a client outside of LUS holds the lock of an image, and hosts wait. It may have found the lock free between two owners: an rbd \
-         flatten, a client that took a snapshot and keeps the image open, an rbd-mirror that removed a mirror snapshot, or a QEMU that \
-         listed the image's extents", "let that client finish or close the image, or stop it and run lus lu takeover LU. Restart an \
-         rbd-mirror instead, because a takeover fences all its images. Complete an interrupted flatten with lus lu flatten LU";
+        "a client outside of LUS holds the lock of an image, so the disk is not served. That client is dead or frozen, has locked the image \
+         explicitly, or has had it since before the disk was added or reacquired", "let that client close the image, or stop it and run lus \
+         lu takeover LU. Restart an rbd-mirror instead, because a takeover fences all its images. Complete an interrupted flatten with lus \
+         lu flatten LU";
     ImageMissing "LUS_IMAGE_MISSING" Warn, "1 logical unit without a readable image", "{} logical units without a readable image",
         "the image of a logical unit cannot be read", "bring the image or its pool back, or remove the logical unit: lus lu rm LU";
     ImageChanged "LUS_IMAGE_CHANGED" Warn, "1 image was changed outside of LUS", "{} images were changed outside of LUS",

@@ -29,8 +29,8 @@ pub(super) fn foreign_holder(map: &LusMap, seen: &Observations) -> Option<Health
         let (lock, name) = (status.foreign_lock.as_ref()?, map.lu(&status.id)?.name());
         let remedy = command!("lus lu takeover {}", name);
         let text = format!(
-            "{name} is locked by {}; a command such as rbd flatten keeps the lock until it ends, and lus lu flatten completes \
-             an interrupted flatten; to take it over: {remedy}", lock.description);
+            "{name} is locked by {}; let that client close the image; if it was killed in a flatten, lus lu flatten completes \
+             that after the takeover; to take it over: {remedy}", lock.description);
         Some(Detail::new(Subject::Lu(status.id), text).with_occurrence(&lock.client))
     });
     HealthCheck::from_details(Code::ForeignHolder, detail.collect())

@@ -23,6 +23,8 @@ pub(crate) const STORED_DOWN_PREFIX: &str = "down ";
 /// Prefix of the map history entry for a fenced client: `fence ADDRESS: REASON`. Do not reword it: histories written by
 /// released versions contain this text, and it is parsed back.
 pub(crate) const STORED_FENCE_PREFIX: &str = "fence ";
+/// Prefix of the map history entry for a lock that a client outside LUS had: `lock LU_ID: REASON`. The entry is parsed back.
+pub(crate) const STORED_LOCK_PREFIX: &str = "lock ";
 /// End of the map history entry with which a partitioned daemon isolates itself. The entry is parsed back.
 pub(crate) const STORED_SELF_ISOLATION_SUFFIX: &str = "reaches no other daemon";
 /// Prefix of the map history entry for a changed secret: `auth VERB TARGET [HOST]`. The entry is parsed back.
@@ -37,7 +39,7 @@ pub enum EventKind {
     Verdict,
     /// A daemon became leader or resigned.
     Leader,
-    /// An LU moved to another daemon, or was pinned to a daemon or unpinned.
+    /// An LU moved to another daemon, was pinned to a daemon or unpinned, or got its lock back from a client outside LUS.
     Move,
     /// An LU got a new owner because its previous owner was not up.
     Failover,
@@ -178,6 +180,12 @@ pub fn events<'a>(increments: impl IntoIterator<Item = &'a Increment>) -> Result
         list.increment = Some(increment);
         if let Some((addr, reason)) = parse_note(increment) {
             list.push(EventKind::Fence, Subject::Client(addr), reason);
+        }
+        if let Some((lu, reason)) =
+            increment.why.strip_prefix(STORED_LOCK_PREFIX).and_then(|it| it.split_once(": "))
+            && let Ok(lu) = lu.parse()
+        {
+            list.push(EventKind::Move, Subject::Lu(lu), reason.to_owned());
         }
         if increment.changes.is_empty() && increment.why.starts_with(STORED_RESTORE_PREFIX) {
             list.push(EventKind::Restore, Subject::Map, increment.why.clone());

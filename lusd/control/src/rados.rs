@@ -143,7 +143,8 @@ pub trait OpenImage: Send + Sync + 'static {
     /// settings of the journal, for [`Self::geometry`].
     fn refresh(&self) -> Boxed<'_, Result<(), Error>>;
 
-    /// Acquires the exclusive lock. Fails with EROFS if its holder refuses to release it.
+    /// Acquires the exclusive lock. Fails with EROFS if its holder refuses to release it, and with EINVAL once the
+    /// watch of an unresponsive holder has expired.
     fn lock_acquire(&self) -> Boxed<'_, Result<(), Error>>;
 
     /// Asks the OSD whether this handle holds the exclusive lock. The future keeps the image open. A denial can be
@@ -252,6 +253,11 @@ pub trait Header: Send + Sync + 'static {
         Box::pin(std::future::ready(Ok(0)))
     }
 
+    /// Repairs the object map if the image has been flattened. Returns the number of objects that it lacked.
+    fn repair_flatten(&self) -> Boxed<'_, Result<u64, Error>> {
+        Box::pin(std::future::ready(Ok(0)))
+    }
+
     /// Creates the objects of a clone that its object map lists although their copy-up was interrupted.
     fn finish_copy_ups(&self) -> Boxed<'_, Result<(), Error>> {
         Box::pin(std::future::ready(Ok(())))
@@ -280,6 +286,8 @@ pub struct Inspection {
     /// True if the image must be reopened, because its chain of parents has changed, or because a parent, pool or feature that it
     /// depends on is gone.
     pub is_stale: bool,
+    /// True if the image should be reopened because its watch was lost. It is safe meanwhile, but slower.
+    pub has_lost_watch: bool,
     /// True if the image is still a clone, that is, it has not been flattened.
     pub has_parent: bool,
     /// The error for an unsafe librbd option set on the image, which would keep the image from being opened again.

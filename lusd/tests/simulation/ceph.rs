@@ -392,6 +392,11 @@ impl Header for SimHeader {
         Box::pin(std::future::ready(Ok(())))
     }
 
+    fn repair_rollback(&self) -> Boxed<'_, Result<u64, Error>> {
+        let objects = std::mem::take(&mut self.env.rados.state().images[self.image.lu].unlisted_objects);
+        Box::pin(std::future::ready(Ok(objects)))
+    }
+
     fn request_lock(&self) -> Boxed<'_, Result<bool, Error>> {
         Box::pin(self.env.query(self.image.request_lock()))
     }

@@ -17,8 +17,6 @@ use crate::rados::{Client, Reply, State};
 const HEADER_WATCH: Duration = Duration::from_secs(30);
 /// How often librbd asks again for a lock whose holder does not answer.
 const LOCK_RETRY: Duration = Duration::from_millis(500);
-/// How long the monitors keep a blocklist entry that librbd makes.
-const LIBRBD_EXPIRE: Duration = Duration::from_secs(3600);
 /// Poll interval while a lock release waits for in-flight writes. The wait has no timeout.
 const DRAIN_POLL: Duration = Duration::from_millis(2);
 
@@ -46,6 +44,8 @@ pub(crate) struct ImageState {
     /// While set, each request to break the lock fails with this error.
     pub(crate) break_error: Option<Errno>,
     pub(crate) is_clone: bool,
+    /// The number of objects that an interrupted rollback has dropped from the object map.
+    pub(crate) unlisted_objects: u64,
     pub(crate) notes: OwnerNotes,
     pub(crate) blocks: [u64; BLOCKS],
 }
@@ -159,39 +159,32 @@ impl Image {
         .await
     }
 
-    /// Models `rbd_lock_acquire`. Fails with EROFS if the holder is alive. Breaks a dead holder's lock once its watch
+    /// Models `rbd_lock_acquire`. Fails with EROFS if the holder is alive, and with EINVAL once a dead holder's watch
     /// has expired.
     pub(crate) async fn lock_acquire(&self) -> Reply<()> {
         loop {
             let (lu, header) = (self.lu, header(self.lu));
-            let found = self
+            let is_acquired = self
                 .with_lock(move |state, me| {
                     let holder = match &state.images[lu].lock {
                         Some(holder) if *holder != me => holder.clone(),
                         _ => {
                             state.images[lu].lock = Some(me);
-                            return Ok(None);
+                            return Ok(true);
                         }
                     };
-                    let watch =
-                        state.watches.iter().find(|w| w.object == header && *w.client.addr == *holder.addr);
-                    match watch {
+                    match state.watches.iter().find(|w| w.object == header && *w.client.addr == *holder.addr)
+                    {
                         Some(watch) if watch.client.process.is_heard() => Err(Errno::EROFS),
-                        watch => Ok(Some((holder, watch.is_some()))),
+                        Some(_) => Ok(false),
+                        None => Err(Errno::EINVAL),
                     }
                 })
                 .await?;
-            let Some((holder, watched)) = found else { break };
-            if watched {
-                sleep(LOCK_RETRY).await;
-                continue;
+            if is_acquired {
+                break;
             }
-            self.client.blocklist_add(&holder.addr, LIBRBD_EXPIRE).await;
-            self.with_lock(move |state, _| {
-                state.images[lu].lock.take_if(|lock| *lock == holder);
-                Ok(())
-            })
-            .await?;
+            sleep(LOCK_RETRY).await;
         }
         self.locked.store(true, SeqCst);
         self.oracle.rados_note(|| format!("{} has the lock of lu{}", self.client.addr, self.lu));

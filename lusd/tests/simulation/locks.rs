@@ -8,7 +8,7 @@ use lus_map::change::operation::{Begin, begin};
 use lus_map::operation::{Observed, Operation};
 use lus_map::record::HANDOVER_TIMEOUT;
 use lus_map::{ImageSpec, Migration};
-use lusd_ceph::{Errno, Maintenance, OwnerNote};
+use lusd_ceph::Errno;
 use lusd_scsi::AccessState;
 use tokio::time::{sleep, timeout};
 
@@ -91,14 +91,6 @@ impl Handover {
         }
     }
 
-    /// Like `start`, for a non-LUS client that has asked the old owner for a flatten.
-    async fn start_in_flatten() -> Self {
-        let handover = Self::start(None).await;
-        let note = (OwnerNote::Requester(Maintenance::Flatten), "7".to_owned());
-        handover.world.rados.state().images[0].notes.0.push(note);
-        handover
-    }
-
     fn has_lock(&self) -> bool {
         self.world.rados.state().images[0].lock.as_ref().is_some_and(|lock| lock.addr == self.locker)
     }
@@ -140,7 +132,7 @@ async fn new_owner_fences_a_live_daemon_that_is_slow_to_unlock_only_after_the_ha
 
 #[tokio::test(flavor = "local", start_paused = true)]
 async fn new_owner_gets_the_lock_from_a_non_lus_client_that_releases_it_on_request() {
-    let handover = Handover::start_in_flatten().await;
+    let handover = Handover::start(None).await;
     handover.world.rados.state().images[0].cooperative = Some(handover.locker.clone());
     handover.assert_served_after(SECOND).await;
     assert!(!handover.is_fenced());
@@ -148,7 +140,7 @@ async fn new_owner_gets_the_lock_from_a_non_lus_client_that_releases_it_on_reque
 
 #[tokio::test(flavor = "local", start_paused = true)]
 async fn hosts_wait_for_as_long_as_a_non_lus_client_keeps_the_lock() {
-    let handover = Handover::start_in_flatten().await;
+    let handover = Handover::start(None).await;
     for _ in 0..120 {
         sleep(SECOND).await;
         assert_eq!(handover.access().await, AccessState::Transitioning);
@@ -156,23 +148,6 @@ async fn hosts_wait_for_as_long_as_a_non_lus_client_keeps_the_lock() {
     handover.unlock();
     handover.assert_served_after(6 * SECOND).await;
     assert!(!handover.is_fenced());
-}
-
-#[tokio::test(flavor = "local", start_paused = true)]
-async fn client_that_has_locked_a_released_lu_is_not_asked_for_the_lock_even_after_a_failover() {
-    let handover = Handover::start(None).await;
-    let world = &handover.world;
-    assert!(world.administer(|map, origin| lu::release(map, origin, &lu_name(0))).await);
-    sleep(5 * SECOND).await;
-    world.rados.state().images[0].cooperative = Some(handover.locker.clone());
-    assert!(world.administer(|map, origin| lu::reacquire(map, origin, &lu_name(0), None)).await);
-    sleep(20 * SECOND).await;
-    assert!(handover.has_lock());
-    world.inject(&handover.owner.node, ProcessFault::Crash { restart: 600 * SECOND });
-    sleep(20 * SECOND).await;
-    handover.unlock();
-    sleep(6 * SECOND).await;
-    assert!(world.nodes().iter().filter_map(|node| node.daemon()).any(|daemon| daemon.serves(0)));
 }
 
 #[tokio::test(flavor = "local", start_paused = true)]
@@ -196,7 +171,6 @@ async fn failover_of_a_clone_fences_its_flatten_command_although_that_has_no_loc
     }
 }
 
-/// librbd would break the lock itself, and shorten the fence to an hour.
 #[tokio::test(flavor = "local", start_paused = true)]
 async fn new_owner_does_not_ask_for_a_lock_that_it_has_failed_to_break() {
     let world = takeover::start(2, 1).await;
@@ -251,7 +225,7 @@ async fn assert_left_alone(world: &Arc<World>, vm: &str, access: AccessState) {
 }
 
 #[tokio::test(flavor = "local", start_paused = true)]
-async fn client_that_took_the_lock_while_all_daemons_were_dead_or_frozen_keeps_it() {
+async fn client_that_took_the_lock_while_all_daemons_were_dead_or_frozen_is_asked_for_it() {
     for (daemons, is_frozen) in [(1, false), (2, false), (1, true)] {
         let (world, time) = (takeover::start(daemons, 1).await, 40 * SECOND);
         for node in world.nodes() {
@@ -261,14 +235,24 @@ async fn client_that_took_the_lock_while_all_daemons_were_dead_or_frozen_keeps_i
             );
         }
         sleep(35 * SECOND).await;
-        assert_left_alone(&world, &start_vm(&world), AccessState::Transitioning).await;
+        let vm = start_vm(&world);
+        sleep(60 * SECOND).await;
+        assert!(serving(&world).is_some(), "{daemons} {is_frozen}");
+        assert!(!world.rados.state().is_fenced_permanently(&vm, world.sim.now()));
     }
 }
 
 #[tokio::test(flavor = "local", start_paused = true)]
-async fn client_that_takes_the_lock_during_a_handover_keeps_it_unless_it_has_requested_maintenance() {
-    let Handover { world, .. } = Handover::start_in_flatten().await;
-    assert_left_alone(&world, &start_vm(&world), AccessState::Transitioning).await;
+async fn client_that_has_locked_a_released_lu_is_not_asked_for_the_lock() {
+    let world = takeover::start(2, 1).await;
+    assert!(world.administer(|map, origin| lu::release(map, origin, &lu_name(0))).await);
+    sleep(5 * SECOND).await;
+    let vm = start_vm(&world);
+    assert!(world.administer(|map, origin| lu::reacquire(map, origin, &lu_name(0), None)).await);
+    assert_left_alone(&world, &vm, AccessState::ManualInterventionRequired).await;
+    world.rados.state().images[0].lock = None;
+    sleep(6 * SECOND).await;
+    assert!(serving(&world).is_some());
 }
 
 #[tokio::test(flavor = "local", start_paused = true)]
@@ -283,75 +267,44 @@ async fn hosts_do_not_wait_for_a_locked_lu_that_was_never_served() {
 }
 
 #[tokio::test(flavor = "local", start_paused = true)]
-async fn fence_of_a_client_that_freezes_after_agreeing_to_unlock_is_recorded() {
-    let Handover { world, owner, locker } = Handover::start_in_flatten().await;
+async fn client_that_freezes_after_agreeing_to_unlock_is_not_fenced_even_after_an_outage_of_the_daemons() {
+    let handover = Handover::start(None).await;
+    let world = &handover.world;
     world.rados.state().images[0].freezes_on_request = true;
-    sleep(10 * SECOND).await;
-    assert!(owner.serves(0));
-    assert!(world.map().fenced_at(&locker.parse().unwrap()).is_some());
-}
-
-/// Leaves the note of a daemon that is asking `locker` for the lock.
-fn note_request(world: &World, locker: &str) {
-    let note = format!("{locker} {}", world.sim.timestamp().0);
-    world.rados.state().images[0].notes.0.push((OwnerNote::Releasing, note));
-}
-
-#[tokio::test(flavor = "local", start_paused = true)]
-async fn client_whose_eviction_may_have_expired_while_no_daemon_ran_is_fenced() {
-    for (outage, is_lock_broken, is_fenced) in [(700, true, true), (700, false, true), (60, true, false)] {
-        let Handover { world, locker, .. } = Handover::start(None).await;
-        note_request(&world, &locker);
-        for node in world.nodes() {
-            world.inject(&node, ProcessFault::Crash { restart: outage * SECOND });
-        }
-        world.rados.state().images[0].lock.take_if(|_| is_lock_broken);
-        sleep((outage + 60) * SECOND).await;
-        assert!(world.nodes().iter().filter_map(|node| node.daemon()).any(|daemon| daemon.serves(0)));
-        assert_eq!(
-            world.rados.state().is_fenced_permanently(&locker, world.sim.now()),
-            is_fenced,
-            "{outage} s"
-        );
-        assert_eq!(world.map().fenced_at(&locker.parse().unwrap()).is_some(), is_fenced, "{outage} s");
+    sleep(60 * SECOND).await;
+    assert_eq!(handover.access().await, AccessState::Transitioning);
+    for node in world.nodes() {
+        world.inject(&node, ProcessFault::Crash { restart: 700 * SECOND });
     }
+    sleep(760 * SECOND).await;
+    handover.unlock();
+    sleep(6 * SECOND).await;
+    assert!(serving(world).is_some() && !handover.is_fenced());
 }
 
 #[tokio::test(flavor = "local", start_paused = true)]
-async fn orderly_stop_during_a_request_for_the_lock_fences_nobody_later() {
-    for (is_cooperative, delay_ms) in [(true, 0), (true, 10), (false, 500)] {
-        let handover = Handover::start_in_flatten().await;
+async fn object_map_is_repaired_after_a_request_for_the_lock_even_if_the_daemon_that_asked_dies() {
+    for dies in [false, true] {
+        let handover = Handover::start(None).await;
         let world = &handover.world;
-        world.rados.state().images[0].cooperative = is_cooperative.then(|| handover.locker.clone());
-        while is_cooperative && handover.has_lock() {
+        world.rados.state().images[0].cooperative = Some(handover.locker.clone());
+        world.rados.state().images[0].unlisted_objects = 3;
+        while handover.has_lock() {
             sleep(Duration::from_millis(1)).await;
         }
-        sleep(Duration::from_millis(delay_ms)).await;
-        for daemon in world.nodes().iter().filter_map(|node| node.daemon()) {
-            daemon.terminate.notify_one();
+        if dies {
+            world.inject(&handover.owner.node, ProcessFault::Crash { restart: 600 * SECOND });
+            sleep(30 * SECOND).await;
         }
-        sleep(30 * SECOND).await;
-        assert!(world.nodes().iter().all(|node| node.process().is_none_or(|process| process.is_dead())));
-        // The flatten ends, and its client closes the image.
-        world.rados.state().images[0].lock = None;
-        sleep(600 * SECOND).await;
-        world.launch(&handover.owner.node, None);
-        sleep(20 * SECOND).await;
-        assert!(handover.owner.node.daemon().is_some_and(|daemon| daemon.serves(0)));
-        assert!(!handover.is_fenced(), "cooperative: {is_cooperative}, stopped after {delay_ms} ms");
+        // The previous owner counts as serving until its successor has the lock.
+        let served = async {
+            while !serving(world).is_some_and(|daemon| (daemon.me == handover.owner.me) != dies) {
+                sleep(Duration::from_millis(1)).await;
+            }
+        };
+        timeout(60 * SECOND, served).await.expect("an owner");
+        assert_eq!(world.rados.state().images[0].unlisted_objects, 0, "{dies}");
     }
-}
-
-#[tokio::test(flavor = "local", start_paused = true)]
-async fn note_of_a_crashed_daemon_does_not_fence_a_client_that_keeps_the_lock_for_long() {
-    let handover = Handover::start(None).await;
-    let almost_expired = handover.world.sim.timestamp().0 - 580_000_000;
-    let note = (OwnerNote::Releasing, format!("{} {almost_expired}", handover.locker));
-    handover.world.rados.state().images[0].notes.0.push(note);
-    sleep(40 * SECOND).await;
-    handover.unlock();
-    handover.assert_served_after(6 * SECOND).await;
-    assert!(!handover.is_fenced());
 }
 
 #[tokio::test(flavor = "local", start_paused = true)]
@@ -374,31 +327,4 @@ async fn hosts_wait_for_a_client_that_has_locked_the_new_image_of_a_migration() 
     world.rados.state().images[0].notes.0.clear();
     sleep(20 * SECOND).await;
     assert_eq!(handover.access().await, AccessState::Transitioning);
-}
-
-#[tokio::test(flavor = "local", start_paused = true)]
-async fn next_owner_records_the_short_fence_that_a_crashed_daemon_has_left() {
-    for is_lock_broken in [true, false] {
-        let Handover { world, owner, locker } = Handover::start(None).await;
-        world.external_client().blocklist_add(&locker, 3600 * SECOND).await;
-        // An older daemon's note has no time.
-        world.rados.state().images[0].notes.0.push((OwnerNote::Releasing, locker.clone()));
-        world.inject(&owner.node, ProcessFault::Crash { restart: 5 * SECOND });
-        world.rados.state().images[0].lock.take_if(|_| is_lock_broken);
-        sleep(30 * SECOND).await;
-        assert!(world.nodes().iter().filter_map(|node| node.daemon()).any(|daemon| daemon.serves(0)));
-        assert!(world.map().fenced_at(&locker.parse().unwrap()).is_some());
-    }
-}
-
-#[tokio::test(flavor = "local", start_paused = true)]
-async fn only_daemon_asks_a_flatten_for_the_lock_after_a_restart() {
-    let world = takeover::start(1, 1).await;
-    let note = (OwnerNote::Requester(Maintenance::Flatten), "8".to_owned());
-    world.rados.state().images[0].notes.0.push(note);
-    world.inject(&world.nodes()[0], ProcessFault::Crash { restart: 40 * SECOND });
-    sleep(35 * SECOND).await;
-    start_vm(&world);
-    sleep(20 * SECOND).await;
-    assert!(world.nodes()[0].daemon().is_some_and(|daemon| daemon.serves(0)));
 }

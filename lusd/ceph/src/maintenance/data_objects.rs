@@ -119,6 +119,19 @@ impl Pool {
         Ok(found)
     }
 
+    /// Repairs the object map of a [clone that was not watched](OwnerNote::UnwatchedClone), and returns the number of objects
+    /// that it lacked. While the image has its parent, an unlisted copy-up does no harm: reads find the same data in the
+    /// parent, and the next flatten lists the object.
+    ///
+    /// # Errors
+    /// Any RADOS error; [`Error::Malformed`] for an unknown encoding.
+    pub async fn repair_flattened_map(&self, image_id: &str) -> Result<u64> {
+        if self.image_header(image_id, &[]).await?.head_parent().is_some() {
+            return Ok(0);
+        }
+        self.list_existing_objects(image_id, |_, _| ()).await
+    }
+
     /// Returns whether an image's object map equals that of one of its snapshots.
     async fn has_map_of_snapshot(&self, image_id: &str) -> Result<bool> {
         let head = map_name(image_id, None);

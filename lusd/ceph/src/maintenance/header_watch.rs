@@ -2,13 +2,15 @@
 //!
 //! librbd runs the maintenance that any client requests, and tells its user nothing about it. This watch gets the same
 //! notifications. It answers the [quiesce](crate::maintenance::quiesce) of a snapshot, guards the writes during a
-//! [rebuild](crate::maintenance::rebuild) of the object map, and leaves a [note](crate::OwnerNote) of each client that
-//! waits for a long operation. It also repeats the [completion](super::completions) that a requester has missed.
+//! [rebuild](crate::maintenance::rebuild) of the object map, and leaves a [note](crate::OwnerNote) of a client that
+//! waits for a flatten. It also repeats the [completion](super::completions) that a requester has missed.
+//!
+//! After a loss of the watch, any request may be running unnoticed. Only a release of the lock is sure to end it, so the
+//! owner [reopens the image](Image::lost_watch).
 //!
 //! Invariant: apart from a quiesce, an empty notification is the only one whose acknowledgement has a payload. A
 //! requester takes any payload for the response of the lock's holder, and fails if it gets two.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -20,17 +22,14 @@ use tracing::{debug, info, warn};
 use super::ceph::{Ceph, Notify, OpenImage};
 use super::completions::Completions;
 use super::librbd::Librbd;
-use super::notification::{self, Notification, RequestId};
+use super::notification::{self, Maintenance, Notification, RequestId};
 use super::quiesce::{Quiesces, Timeouts};
 use super::rebuild::Rebuilds;
 use super::write_hold::WriteHold;
-use crate::{Image, Layout, Maintenance, OwnerNote, Result};
+use crate::{Image, Layout, OwnerNote, Result};
 
 /// The pause after a failed attempt to renew the watch.
 const REWATCH_RETRY: Duration = Duration::from_secs(1);
-/// The time after a loss of the watch within which a running rebuild shows itself. It reports its progress, and without
-/// that its requester asks again after 30 s.
-const GAP_AFTERMATH: Duration = Duration::from_secs(40);
 /// Tells this watch's acknowledgement of an empty notification from librbd's, which has a payload too.
 pub(crate) const NOT_LIBRBD: &[u8] = b"lus";
 
@@ -45,8 +44,12 @@ pub(crate) struct HeaderWatch<C: Ceph = Librbd> {
     may_have_lock: AtomicBool,
     /// `None` once the image is closed, and `Some(None)` while the watch is being registered.
     watch: Mutex<Option<Option<C::Watch>>>,
-    /// The last unfinished request of each kind.
-    requests: Mutex<HashMap<Maintenance, RequestId>>,
+    /// The last unfinished request for a flatten.
+    flatten: Mutex<Option<RequestId>>,
+    /// False only if the image is known to have no parent.
+    may_be_clone: AtomicBool,
+    /// Becomes true once a lost watch is renewed and the image is ready for its reopen.
+    pub(super) was_lost: tokio::sync::watch::Sender<bool>,
     completions: Completions,
     /// Orders the changes of the notes.
     noting: tokio::sync::Mutex<()>,
@@ -60,6 +63,15 @@ impl HeaderWatch {
     }
 }
 
+impl Image {
+    /// Tells whether a handle from [`open_with_pool_options`](Self::open_with_pool_options) has lost its watch on the
+    /// header. The handle stays safe, but each change costs a read of the object map until the image is reopened. The value
+    /// becomes true only when the image's pools answer again.
+    pub fn lost_watch(&self) -> Option<tokio::sync::watch::Receiver<bool>> {
+        self.inner.header_watch.get().map(|watch| watch.was_lost.subscribe())
+    }
+}
+
 impl<C: Ceph> HeaderWatch<C> {
     pub(super) fn new(ceph: C, layout: Layout, timeouts: Timeouts) -> Arc<Self> {
         Arc::new(Self {
@@ -70,7 +82,9 @@ impl<C: Ceph> HeaderWatch<C> {
             hold: WriteHold::default(),
             may_have_lock: AtomicBool::new(false),
             watch: Mutex::new(Some(None)),
-            requests: Mutex::default(),
+            flatten: Mutex::default(),
+            may_be_clone: AtomicBool::new(false),
+            was_lost: tokio::sync::watch::Sender::new(false),
             completions: Completions::default(),
             noting: tokio::sync::Mutex::default(),
         })
@@ -103,6 +117,10 @@ impl<C: Ceph> HeaderWatch<C> {
         self.may_have_lock.store(true, Ordering::Release);
     }
 
+    pub(crate) fn note_parent(&self) {
+        self.may_be_clone.store(true, Ordering::Release);
+    }
+
     /// Runs on a librados thread, so it must not block.
     fn handle(self: Arc<Self>, event: Option<C::Notify>) {
         match event {
@@ -113,7 +131,7 @@ impl<C: Ceph> HeaderWatch<C> {
                 }
             }
             None => {
-                self.rebuilds.begin_gap();
+                self.rebuilds.note_gap();
                 self.quiesces.note_lost_watch();
                 self.runtime.clone().spawn(self.renew());
             }
@@ -134,9 +152,6 @@ impl<C: Ceph> HeaderWatch<C> {
             Notification::ShortRequest(id) => {
                 self.repeat_completion(id);
             }
-            Notification::Progress(id) if is_own && self.may_be_rebuild(id) => {
-                self.rebuilds.note_progress(id)
-            }
             // librbd reports the end of a rebuild only after this acknowledgement.
             Notification::HeaderUpdate if is_own && self.rebuilds.may_be_running() => {
                 self.finish(notify, |watch| async move { watch.rebuilds.correct().await });
@@ -153,9 +168,9 @@ impl<C: Ceph> HeaderWatch<C> {
                         watch.rebuilds.end(id);
                     });
                 }
-                self.handle_completion(id, result == -libc::ERESTART, notify);
+                self.handle_completion(id, result, notify);
             }
-            Notification::Progress(_) | Notification::HeaderUpdate => {}
+            Notification::HeaderUpdate => {}
         }
     }
 
@@ -167,51 +182,40 @@ impl<C: Ceph> HeaderWatch<C> {
         }
     }
 
-    fn kind_of(&self, id: RequestId) -> Option<Maintenance> {
-        self.requests.lock().iter().find(|(_, known)| **known == id).map(|(kind, _)| *kind)
-    }
-
-    fn may_be_rebuild(&self, id: RequestId) -> bool {
-        matches!(self.kind_of(id), None | Some(Maintenance::Rebuild | Maintenance::Interrupted))
-    }
-
     fn handle_request(self: Arc<Self>, kind: Maintenance, id: RequestId, notify: C::Notify) {
         let may_run_here = self.may_have_lock.load(Ordering::Acquire);
         if kind == Maintenance::Rebuild && may_run_here {
             self.rebuilds.begin(id);
         }
-        let mut requests = self.requests.lock();
-        requests.retain(|_, known| *known != id);
-        requests.insert(kind, id);
-        if requests.contains_key(&Maintenance::Flatten) {
+        if kind == Maintenance::Flatten {
+            *self.flatten.lock() = Some(id);
+        }
+        if self.flatten.lock().is_some() {
             self.rebuilds.note_flatten();
         }
-        drop(requests);
         if kind == Maintenance::Flatten && may_run_here && self.ceph.flatten_skips_listed_objects() {
             self.runtime.spawn(self.clone().finish_copy_ups(id));
         }
-        self.finish(notify, move |watch| async move {
-            if kind == Maintenance::Rebuild {
-                watch.rebuilds.note_snapshots().await?;
+        match kind {
+            Maintenance::Rebuild => {
+                self.finish(notify, |watch| async move { watch.rebuilds.note_snapshots().await });
             }
-            watch.store_note(kind, id).await
-        });
+            Maintenance::Flatten => {
+                self.finish(notify, move |watch| async move { watch.store_note(id).await })
+            }
+            _ => {}
+        }
     }
 
-    fn handle_completion(self: Arc<Self>, id: RequestId, is_interrupted: bool, notify: C::Notify) {
-        let kind = match (self.kind_of(id), is_interrupted) {
-            (Some(kind), false) => {
-                self.requests.lock().remove(&kind);
-                kind
-            }
-            // The previous owner may be too old to leave notes.
-            (None, true) => {
-                self.requests.lock().insert(Maintenance::Interrupted, id);
-                Maintenance::Interrupted
-            }
-            _ => return,
-        };
-        self.finish(notify, move |watch| async move { watch.store_note(kind, id).await });
+    fn handle_completion(self: Arc<Self>, id: RequestId, result: i32, notify: C::Notify) {
+        // After an interruption, the requester asks the next holder.
+        if result == -libc::ERESTART || self.flatten.lock().take_if(|known| *known == id).is_none() {
+            return;
+        }
+        if result == 0 && !self.rebuilds.has_gap() {
+            self.may_be_clone.store(false, Ordering::Release);
+        }
+        self.finish(notify, move |watch| async move { watch.store_note(id).await });
     }
 
     /// Sends the completion of a request again if that has succeeded already, and returns whether it has.
@@ -228,18 +232,13 @@ impl<C: Ceph> HeaderWatch<C> {
         has_succeeded
     }
 
-    /// Sets or removes the note of a request, depending on whether the request is unfinished by then.
-    async fn store_note(&self, kind: Maintenance, id: RequestId) -> Result<()> {
+    /// Sets or removes the note of a flatten, depending on whether one is unfinished by then.
+    async fn store_note(&self, id: RequestId) -> Result<()> {
         let _turn = self.noting.lock().await;
-        let note = OwnerNote::Requester(kind);
-        let unfinished = self.requests.lock().get(&kind).copied();
+        let unfinished = *self.flatten.lock();
         match unfinished {
-            Some(id) => self.ceph.set_note(note, id.client).await,
-            None => {
-                self.ceph.remove_note(note, id.client).await?;
-                let interrupted = OwnerNote::Requester(Maintenance::Interrupted);
-                self.ceph.remove_note(interrupted, id.client).await
-            }
+            Some(id) => self.ceph.set_note(OwnerNote::FlattenRequester, id.client).await,
+            None => self.ceph.remove_note(OwnerNote::FlattenRequester, id.client).await,
         }
     }
 
@@ -259,7 +258,7 @@ impl<C: Ceph> HeaderWatch<C> {
 
     /// Completes the copy-ups that earlier crashes have interrupted, which the flatten `id` would skip.
     async fn finish_copy_ups(self: Arc<Self>, id: RequestId) {
-        let is_running = || self.kind_of(id).is_some() && self.watch.lock().is_some();
+        let is_running = || *self.flatten.lock() == Some(id) && self.watch.lock().is_some();
         match self.ceph.finish_copy_ups(is_running).await {
             Ok(0) => {}
             Ok(count) => {
@@ -271,27 +270,41 @@ impl<C: Ceph> HeaderWatch<C> {
         }
     }
 
-    /// Replaces a watch that the OSD has dropped.
+    /// Replaces a watch that the OSD has dropped, and then asks for the reopen of the image.
     fn renew(self: Arc<Self>) -> std::pin::Pin<Box<dyn Future<Output = ()> + Send>> {
         Box::pin(async move {
-            while self.watch.lock().is_some() {
-                match self.register().await {
-                    Ok(()) => break,
-                    Err(error) if error.is_fenced() || error.is_not_found() => return,
-                    Err(error) => {
-                        debug!(%error, image = self.ceph.image_id(), "cannot watch the header again")
-                    }
-                }
-                tokio::time::sleep(REWATCH_RETRY).await;
-            }
-            // The wait must not keep the RADOS client alive.
-            let weak = Arc::downgrade(&self);
-            drop(self);
-            tokio::time::sleep(GAP_AFTERMATH).await;
-            if let Some(watch) = weak.upgrade() {
-                watch.flush().await;
-                watch.rebuilds.end_gap();
+            if self.retry(|| self.register()).await && self.retry(|| self.prepare_reopen()).await {
+                self.was_lost.send_replace(true);
             }
         })
+    }
+
+    async fn prepare_reopen(&self) -> Result<()> {
+        if !self.may_have_lock.load(Ordering::Acquire) {
+            return Ok(());
+        }
+        // An unnoticed rebuild may drop the objects of an unnoticed flatten from the map.
+        if self.may_be_clone.load(Ordering::Acquire) {
+            self.ceph.set_note(OwnerNote::UnwatchedClone, self.ceph.instance_id()).await?;
+        }
+        // An owner that cannot drain its I/O for the reopen gives up its RADOS client, with all its other images.
+        self.flush().await;
+        // The end of a rebuild may have been missed too.
+        self.rebuilds.correct().await
+    }
+
+    /// Repeats `call` until it succeeds. Returns false if the image is closed or removed first, or the client is fenced.
+    async fn retry<F: Future<Output = Result<()>>>(&self, call: impl Fn() -> F) -> bool {
+        while self.watch.lock().is_some() {
+            match call().await {
+                Ok(()) => return true,
+                Err(error) if error.is_fenced() || error.is_not_found() => break,
+                Err(error) => {
+                    debug!(%error, image = self.ceph.image_id(), "cannot recover from a lost watch yet")
+                }
+            }
+            tokio::time::sleep(REWATCH_RETRY).await;
+        }
+        false
     }
 }

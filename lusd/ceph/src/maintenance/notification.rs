@@ -14,7 +14,7 @@ pub(crate) const PROBE: &[u8] = &[7, 1, 4, 0, 0, 0, 0xff, 0xff, 0xff, 0xff];
 
 /// A long operation that a client has asked the holder of the exclusive lock to run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Maintenance {
+pub(crate) enum Maintenance {
     /// `rbd flatten`.
     Flatten,
     /// `rbd object-map rebuild`.
@@ -25,8 +25,6 @@ pub enum Maintenance {
     Migrate,
     /// `rbd sparsify`.
     Sparsify,
-    /// An operation of unknown kind, which a release of the lock has interrupted.
-    Interrupted,
 }
 
 /// librbd's `AsyncRequestId`. A client keeps it when it repeats a request, but usually not after it has lost its watch.
@@ -46,7 +44,6 @@ pub(crate) enum Notification {
     MirrorSnapshotRequest(RequestId),
     /// A request for any other operation, such as a user snapshot or a change of metadata.
     ShortRequest(RequestId),
-    Progress(RequestId),
     /// The holder has ended the operation. After an interruption (ERESTART), the requester asks the next holder.
     Complete {
         id: RequestId,
@@ -66,7 +63,6 @@ impl Notification {
         };
         Some(match u32::from_le_bytes(body.array()?) {
             3 => Self::HeaderUpdate,
-            4 => Self::Progress(id(&mut body)?),
             COMPLETE => Self::Complete { id: id(&mut body)?, result: i32::from_le_bytes(body.array()?) },
             6 => Self::Request(Maintenance::Flatten, id(&mut body)?),
             7 => {
@@ -133,7 +129,6 @@ mod tests {
         let short = Notification::ShortRequest(id);
         for (op, payload, expected) in [
             (3u32, Vec::new(), Notification::HeaderUpdate),
-            (4, raw.clone(), Notification::Progress(id)),
             (5, ended(-85), Notification::Complete { id, result: -85 }),
             (6, raw.clone(), Notification::Request(Maintenance::Flatten, id)),
             (7, [&[9; 8][..], &raw].concat(), Notification::Request(Maintenance::Resize, id)),

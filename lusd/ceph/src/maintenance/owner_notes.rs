@@ -2,35 +2,32 @@
 //!
 //! The notes are omap keys that librbd does not know. Unlike image metadata, they are not copied to clones or mirrors.
 
-use crate::{Errno, Image, Maintenance, Pool, ReadOp, Result, WriteOp};
+use crate::{Errno, Image, Pool, ReadOp, Result, WriteOp};
 
 /// The key of a note.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OwnerNote {
-    /// The ID of the LU as which the image has been served.
+    /// The ID of the LU as which the image is in service. A release removes it.
     ServedAs,
-    /// The address of a client outside LUS that was asked for the lock, and that librbd may therefore evict.
-    /// A space and the time of the request follow, in microseconds since the Unix epoch.
-    Releasing,
+    /// The client outside LUS that was last asked for the lock, until an owner has checked what that client has left.
+    Asked,
+    /// Present from the moment when the owner of a clone has lost its watch, until the next owner has checked the object map.
+    UnwatchedClone,
     /// Present while the object map is being repaired after an interrupted rollback.
     RepairingMap,
     /// The ID of the last incomplete mirror snapshot that an owner has removed.
     RemovedSnapshot,
-    /// The global ID of the last client that has requested this operation, until the operation completes.
-    Requester(Maintenance),
+    /// The global ID of the last client that has requested a flatten, until the flatten completes.
+    FlattenRequester,
 }
 
-const KEYS: [(OwnerNote, &str); 10] = [
+const KEYS: [(OwnerNote, &str); 6] = [
     (OwnerNote::ServedAs, "lus_served_as"),
-    (OwnerNote::Releasing, "lus_releasing"),
+    (OwnerNote::Asked, "lus_asked"),
+    (OwnerNote::UnwatchedClone, "lus_unwatched_clone"),
     (OwnerNote::RepairingMap, "lus_repairing_map"),
     (OwnerNote::RemovedSnapshot, "lus_removed_snapshot"),
-    (OwnerNote::Requester(Maintenance::Flatten), "lus_request_flatten"),
-    (OwnerNote::Requester(Maintenance::Rebuild), "lus_request_rebuild"),
-    (OwnerNote::Requester(Maintenance::Resize), "lus_request_resize"),
-    (OwnerNote::Requester(Maintenance::Migrate), "lus_request_migrate"),
-    (OwnerNote::Requester(Maintenance::Sparsify), "lus_request_sparsify"),
-    (OwnerNote::Requester(Maintenance::Interrupted), "lus_request_interrupted"),
+    (OwnerNote::FlattenRequester, "lus_request_flatten"),
 ];
 
 impl OwnerNote {
@@ -47,14 +44,6 @@ impl OwnerNotes {
     /// Returns the value of a note.
     pub fn get(&self, note: OwnerNote) -> Option<&str> {
         self.0.iter().find(|(key, _)| *key == note).map(|(_, value)| value.as_str())
-    }
-
-    /// Returns whether the client with this entity name, such as `client.4711`, waits for maintenance.
-    pub fn is_requester(&self, name: &str) -> bool {
-        let id = name.strip_prefix("client.");
-        self.0
-            .iter()
-            .any(|(note, value)| matches!(note, OwnerNote::Requester(_)) && id == Some(value.as_str()))
     }
 }
 

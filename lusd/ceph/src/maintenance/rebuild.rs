@@ -26,8 +26,8 @@ use crate::{Layout, Result};
 #[derive(Default)]
 struct State {
     requests: HashSet<RequestId>,
-    /// The number of recent losses of the watch, during which a request may have been missed.
-    gaps: u32,
+    /// True once the watch has been lost, so that a request may have been missed.
+    has_gap: bool,
     /// The numbers of the objects that have been changed during the rebuilds.
     changed: BTreeSet<u64>,
     /// True if a flatten has overlapped a rebuild. Its copy-ups do not pass [`Rebuilds::check`].
@@ -60,7 +60,7 @@ impl<C: Ceph> Rebuilds<C> {
     fn update(&self, change: impl FnOnce(&mut State)) {
         let mut state = self.state.lock();
         change(&mut state);
-        let may_be_running = state.gaps > 0 || !state.requests.is_empty();
+        let may_be_running = state.has_gap || !state.requests.is_empty();
         if !may_be_running {
             *state = State::default();
         }
@@ -75,19 +75,14 @@ impl<C: Ceph> Rebuilds<C> {
         self.update(|state| state.requests.retain(|known| *known != id));
     }
 
-    /// Records a loss of the watch. Known requests stay, because a rebuild that waits for an OSD is silent for any length
-    /// of time. If the end of one is missed, the checks go on until the handle is closed.
-    pub(crate) fn begin_gap(&self) {
-        self.update(|state| state.gaps += 1);
+    /// Records a loss of the watch. A rebuild that waits for an OSD is silent for any length of time, so the checks go on
+    /// until the handle is closed.
+    pub(crate) fn note_gap(&self) {
+        self.update(|state| state.has_gap = true);
     }
 
-    pub(crate) fn end_gap(&self) {
-        self.update(|state| state.gaps -= 1);
-    }
-
-    /// Records the progress of an operation that may be a rebuild. After a gap it counts as one.
-    pub(crate) fn note_progress(&self, id: RequestId) {
-        self.update(|state| state.requests.extend((state.gaps > 0).then_some(id)));
+    pub(crate) fn has_gap(&self) -> bool {
+        self.state.lock().has_gap
     }
 
     pub(crate) fn note_flatten(&self) {

@@ -23,7 +23,7 @@ use crate::{
     rados::descriptors::Descriptors,
     rados::options::{
         CALLBACK_THREADS, CALLBACK_THREADS_MIN, DEFAULTS, FIXED, IMAGE_SAFETY, JOURNAL_PAYLOAD,
-        MISSING_IN_OLD_RELEASES, THROTTLES,
+        MISSING_IN_OLD_RELEASES, NO_EVICTION, THROTTLES, is_safe,
     },
     rados::pending::Pending,
     rados::pool_limit::{Service, blocking, blocking_with, permit},
@@ -414,6 +414,9 @@ fn configure(handle: &Handle, options: &ClusterOptions) -> Result<()> {
     }
     if options.for_images {
         set_all(handle, &IMAGE_SAFETY)?;
+        if options.never_evicts {
+            set_all(handle, &[NO_EVICTION])?;
+        }
         for option in THROTTLES {
             conf_set(handle, option, c"0")?;
         }
@@ -460,7 +463,7 @@ fn require_safe(handle: sys::rados_t) -> Result<()> {
             Err(error) if error.is_not_found() && MISSING_IN_OLD_RELEASES.contains(&option) => continue,
             found => found?,
         };
-        if found != wanted {
+        if !is_safe((option, wanted), &found) {
             return Err(Error::UnsafeOption { option: option.into(), found, wanted, level: "client" });
         }
     }

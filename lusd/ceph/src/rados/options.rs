@@ -14,7 +14,7 @@ use crate::MonitorList;
 /// - `rbd_persistent_cache_mode`: the same applies to the write log on a local disk (`rbd_plugins = pwl_cache`).
 /// - `rbd_blocklist_on_break_lock`: without it, the old owner's in-flight writes could overwrite the new owner's data.
 /// - `rbd_blocklist_expire_seconds`: with any other value, breaking a lock fails with EINVAL and fences nothing
-///   (16.2.15).
+///   (16.2.15). That is the purpose of [`NO_EVICTION`].
 /// - `rbd_read_from_replica_policy`: a replica may return stale data.
 /// - `rbd_disable_zero_copy_writes`: a zero-copy write completes only when the messenger releases its buffers. In tests
 ///   on 16.2.15, such a write that was in flight when the client was fenced did not complete within a minute. Zero copy
@@ -28,6 +28,17 @@ pub(crate) const IMAGE_SAFETY: [(&str, &str); 7] = [
     ("rbd_read_from_replica_policy", "default"),
     ("rbd_disable_zero_copy_writes", "true"),
 ];
+
+/// Keeps librbd from evicting a lock holder whose watch has expired, for which it has no option. Ceph 16 to 21.2 send an
+/// expiry in a form that the monitors reject, so the acquisition fails with EINVAL, and the holder keeps its lock. A release
+/// that corrects this fences the holder for ten years, which is safe too. With Ceph's default, the fence would end after an
+/// hour, and the holder's old writes could land then.
+pub(crate) const NO_EVICTION: (&str, &str) = ("rbd_blocklist_expire_seconds", "315360000");
+
+/// Returns whether `found` is a safe value for an option of [`IMAGE_SAFETY`].
+pub(crate) fn is_safe((option, wanted): (&str, &str), found: &str) -> bool {
+    found == wanted || (option, found) == NO_EVICTION
+}
 
 /// The options that every client has, whatever the configuration says.
 ///
@@ -90,6 +101,8 @@ pub struct ClusterOptions {
     pub local: &'static [&'static str],
     /// Whether to set and verify the options that image I/O requires.
     pub(crate) for_images: bool,
+    /// Whether to set [`NO_EVICTION`].
+    pub(crate) never_evicts: bool,
 }
 
 impl ClusterOptions {
@@ -105,6 +118,7 @@ impl ClusterOptions {
             monitors: MonitorList::default(),
             local: &[],
             for_images: false,
+            never_evicts: false,
         }
     }
 
@@ -126,6 +140,14 @@ impl ClusterOptions {
         self.option("rbd_atime_update_interval", "0")
             // Otherwise the submitting thread waits for librbd's locks, and one image can stall a whole shard.
             .option("rbd_non_blocking_aio", "true")
+    }
+
+    /// Makes [`Image::lock_acquire`](crate::Image::lock_acquire) fail instead of fencing an unresponsive holder. The caller
+    /// must then break the lock of a dead client itself.
+    #[must_use]
+    pub fn without_eviction(mut self) -> ClusterOptions {
+        self.never_evicts = true;
+        self
     }
 
     /// Overrides the operation timeouts that a site has set for its other programs. A write that has timed out may still

@@ -15,15 +15,16 @@ const LOCK_OWNERS_MAX: usize = 16;
 impl Image {
     /// Acquires the exclusive lock. A holder that acquired it explicitly keeps it, and the call fails with
     /// [`EROFS`](crate::Errno::EROFS). An *idle* holder that lets librbd manage the lock is asked to release it. librbd
-    /// waits 30 s for a dead holder and then fences it; to avoid the wait, fence the holder and [break the
+    /// waits 30 s for a dead holder and then fences it, unless the client is
+    /// [set not to](crate::ClusterOptions::without_eviction). To avoid the wait, fence the holder and [break the
     /// lock](crate::Pool::break_lock) first.
     ///
     /// From then on, a snapshot by any client first waits for the writes that this handle has submitted, if the handle
     /// comes from [`open_with_pool_options`](Self::open_with_pool_options).
     ///
     /// # Errors
-    /// EROFS if another client holds the lock, EACCES without the caps to blocklist, ESHUTDOWN if this client is
-    /// fenced.
+    /// EROFS if another client holds the lock, EINVAL for a dead holder that is not to be fenced, EACCES without the caps
+    /// to blocklist, ESHUTDOWN if this client is fenced.
     pub async fn lock_acquire(&self) -> Result<()> {
         if let Some(watch) = self.inner.header_watch.get() {
             watch.note_lock_request();

@@ -327,6 +327,9 @@ impl Image {
     ) -> Result<Image> {
         let image = Self::open_as(pool, id, OpenBy::Id, OpenMode::ReadWrite).await?;
         let (header, ()) = tokio::try_join!(pool.image_header(id, &[]), HeaderWatch::start(&image))?;
+        if let Some(watch) = image.inner.header_watch.get().filter(|_| header.head_parent().is_some()) {
+            watch.note_parent();
+        }
         if header.version != version {
             image.refresh().await?;
         }

@@ -8,7 +8,7 @@ use std::ptr;
 use lusd_ceph_sys as sys;
 
 use crate::error::check;
-use crate::rados::options::{IMAGE_SAFETY, JOURNAL_PAYLOAD};
+use crate::rados::options::{IMAGE_SAFETY, JOURNAL_PAYLOAD, is_safe};
 use crate::rados::pool_limit::blocking_in;
 use crate::rbd::header::OPTION_PREFIX;
 use crate::rbd::image::Inner;
@@ -135,7 +135,9 @@ impl ImageOptions {
     /// [`Error::UnsafeOption`] for the first option that does not have its safe value.
     pub fn check(&self) -> Result<()> {
         for (name, wanted) in IMAGE_SAFETY {
-            if let Some((found, level)) = self.0.get(name).filter(|(found, _)| found != wanted) {
+            if let Some((found, level)) =
+                self.0.get(name).filter(|(found, _)| !is_safe((name, wanted), found))
+            {
                 return Err(Error::UnsafeOption { option: name.into(), found: found.clone(), wanted, level });
             }
         }

@@ -19,7 +19,7 @@ use tracing::{debug, info, warn};
 
 use super::inspect::Inspector;
 use super::pool_semaphore::Admission;
-use super::steps::{Facts, LockHolder, LockerStatus, Obstacle, Step};
+use super::steps::{Facts, LockHolder, LockerStatus, MapCheck, Obstacle, Step};
 use super::{DesiredState, Shared, close, holder, image_of, is_unwanted, pool_of, until_not_wanted};
 use crate::rados::clients::{ClientError, ClientWatch, DataClient};
 use crate::rados::fencer::FenceError;
@@ -28,7 +28,7 @@ use crate::rados::{Header, OpenImage, Opened};
 
 mod foreign;
 
-/// Maximum number of steps in one attempt to acquire an LU. The longest path takes 14. More steps mean that other
+/// Maximum number of steps in one attempt to acquire an LU. The longest path takes under 20. More steps mean that other
 /// clients keep changing the LU record or the lock.
 const STEPS_MAX: usize = 128;
 /// How often an LU's next owner polls its ownership record once the current owner has announced the handover there. The
@@ -80,7 +80,7 @@ pub(super) enum AcquireError {
     /// The LU cannot be served because of the state of its image, its exclusive lock or its ownership record.
     #[error(transparent)]
     Obstacle(#[from] Obstacle),
-    /// A client outside LUS keeps the lock of an LU that has been served before. Hosts wait for its release.
+    /// A client outside LUS keeps the lock of an LU that is in service. Hosts wait for its release.
     #[error(transparent)]
     Contended(Obstacle),
     /// The LU's image is missing or must not be opened.
@@ -104,6 +104,9 @@ pub(super) enum AcquireError {
     /// Another client acquired the exclusive lock first.
     #[error("the lock was taken by another client meanwhile")]
     LockTaken,
+    /// librbd has loaded the object map before its repair.
+    #[error("reopening the image after a repair of its object map")]
+    MapRepaired,
     /// The attempt took more than `STEPS_MAX` steps because the LU record keeps changing, or a step's precondition was
     /// not met.
     #[error("gave up after {STEPS_MAX} steps")]
@@ -207,8 +210,6 @@ struct Attempt<'a> {
     /// A takeover fences every running `lus lu flatten` of the LU, to make it restart. True if there is only one, and
     /// it was already fenced because it held the exclusive lock.
     has_fenced_flatten: bool,
-    /// The client outside LUS that this attempt has asked for the lock.
-    asked: Option<ClientAddr>,
 }
 
 /// Runs one attempt to acquire `lu` through `client`, and cancels the attempt if `wanted` no longer places the LU here.
@@ -246,7 +247,6 @@ pub(super) async fn run(
         waiters,
         begun,
         has_fenced_flatten: false,
-        asked: None,
     };
     if let Some(Opened { image, facts }) = early {
         (attempt.image, attempt.facts.image) = (Some(image), Some(facts));
@@ -358,8 +358,9 @@ impl Attempt<'_> {
             Step::Break(locker) => self.break_lock(&locker).await?,
             Step::Acquire => self.acquire().await?,
             Step::Confirm => self.confirm().await?,
-            Step::Wait(obstacle @ Obstacle::ForeignHolder(_)) => {
-                return Err(self.blocked_by(obstacle).await?);
+            Step::CheckMap => self.check_map().await?,
+            Step::Wait(obstacle @ Obstacle::ForeignHolder(_)) if self.is_in_service().await? => {
+                return Err(AcquireError::Contended(obstacle));
             }
             Step::Wait(obstacle) => return Err(obstacle.into()),
             Step::Serve => {}
@@ -427,7 +428,21 @@ impl Attempt<'_> {
         self.fence_flattens().await?;
         // librbd loads the object map and replays the journal with the header that it knows.
         self.image()?.refresh().await?;
-        self.lock_acquire().await
+        match self.image()?.lock_acquire().await {
+            Ok(()) => self.facts.acquired = true,
+            Err(error) if error.errno() == Errno::EROFS => return Err(AcquireError::LockTaken),
+            // librbd has tried to evict a holder that has stopped responding.
+            Err(error) if error.errno() == Errno::EINVAL && self.is_locked_by_other().await? => {
+                return Err(AcquireError::LockTaken);
+            }
+            Err(error) => return Err(error.into()),
+        }
+        Ok(())
+    }
+
+    async fn is_locked_by_other(&self) -> Result<bool, AcquireError> {
+        let lockers = self.image()?.header().lockers().await?;
+        Ok(lockers.iter().any(|locker| locker.addr.as_ref() != Some(self.client.addr())))
     }
 
     /// Checks that this daemon has the lock, and that librbd knows the header as the last holder has left it.
@@ -440,7 +455,11 @@ impl Attempt<'_> {
         }
         refreshed?;
         let notes = notes?;
-        self.update_notes(&notes).await?;
+        if self.facts.map_check == MapCheck::Needless && foreign::needs_map_check(&notes) {
+            self.facts.map_check = MapCheck::Due;
+            return Ok(());
+        }
+        self.note_service(&notes).await?;
         self.facts.confirmed = true;
         Ok(())
     }
@@ -658,7 +677,8 @@ impl Attempt<'_> {
     async fn open(&mut self) -> Result<(), AcquireError> {
         let opened = self.client.open(self.lu).await??;
         self.facts.image = Some(opened.facts);
-        self.image = Some(opened.image);
+        // A repeated open only renews the facts. The first handle has the lock.
+        self.image.get_or_insert(opened.image);
         Ok(())
     }
 
@@ -688,7 +708,8 @@ impl Attempt<'_> {
         Ok(match () {
             () if abandoned => LockerStatus::Abandoned,
             () if leaving => LockerStatus::Leaving,
-            () => self.classify_foreign(addr).await?,
+            () if self.is_in_service().await? => LockerStatus::Intruding,
+            () => LockerStatus::Foreign,
         })
     }
 

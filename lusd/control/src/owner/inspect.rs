@@ -1,4 +1,5 @@
-//! Detects that the image of a served logical unit has to be reopened: its chain of parents has changed, or a pool that it needs is gone.
+//! Detects that the image of a served logical unit has to be reopened: its chain of parents has changed, a pool that it needs is gone, or
+//! the watch on its header was lost.
 //!
 //! librbd reads a parent's header once, when it opens the clone. After the parent is flattened, the open clone still reads from the
 //! grandparent, whose snapshot may then be removed. An inspection runs
@@ -13,6 +14,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use lus_map::liveness::limits::PING_TIMEOUT;
 use lus_map::request::Request;
 use lus_map::{Backend, Code, HealthSubject, Lu, LuId, advice};
 use lusd_ceph::Error;
@@ -223,15 +225,20 @@ impl Inspector {
             if self.waiting.iter().any(|recheck| recheck.force) {
                 return;
             }
-            let shared = self.shared.clone();
+            let (shared, id) = (self.shared.clone(), self.lu.id);
             let inspection =
                 self.header.inspect(self.due.take().unwrap_or(true)).map(|inspection| async move {
-                    let result = inspection.await;
+                    let mut result = inspection.await;
                     // A clone that has failed or lost its parent proves nothing about the others.
                     if let Some(poll) =
                         turn.filter(|_| !matches!(&result, Ok(it) if it.has_parent && !it.is_stale))
                     {
                         shared.clones.recheck_siblings(&poll);
+                    }
+                    if let Ok(inspection @ Inspection { is_stale: false, has_lost_watch: true, .. }) =
+                        &mut result
+                    {
+                        inspection.is_stale = does_map_pool_answer(&shared, &id).await;
                     }
                     result
                 });
@@ -264,6 +271,12 @@ impl Inspector {
             });
         }
     }
+}
+
+/// A reopen needs the LU's record and the map, so hosts would wait for their pool.
+async fn does_map_pool_answer(shared: &Shared, lu: &LuId) -> bool {
+    let reads = async { tokio::try_join!(shared.records.read(lu), shared.newest_map()) };
+    matches!(tokio::time::timeout(PING_TIMEOUT, reads).await, Ok(Ok(_)))
 }
 
 impl Drop for Inspector {

@@ -13,6 +13,7 @@ use lusd_block::backend::ram::RamStore;
 use lusd_block::gate::LuEpoch;
 use lusd_block::lu::Unit;
 use lusd_block::reserve::{self, PrRequest, ReservationStore};
+use lusd_ceph::OwnerNote;
 use lusd_scsi::{AccessState, Operation};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
@@ -20,6 +21,7 @@ use tracing::{debug, error, info, warn};
 
 use super::attempt::Held;
 use super::handover::{HandoverBackoff, HandoverOutcome, HandoverReady};
+use super::held::paused_at;
 use super::held_records::has_reservations;
 use super::inspect::Inspector;
 use super::reservations::{
@@ -28,7 +30,7 @@ use super::reservations::{
 use super::snapshots::{SnapshotHung, SnapshotWorker};
 use super::{State, Task, close, has_same_image};
 use crate::rados::clients::ClientWatch;
-use crate::rados::{Updates, lock};
+use crate::rados::{Header, Updates, lock};
 
 /// Interval at which the owner verifies its exclusive lock with the OSD. Any event that suggests a lost lock triggers
 /// an immediate check.
@@ -351,12 +353,23 @@ impl Task {
             self.dead = Some(held.holder.addr.clone());
         }
         if let Some(image) = held.image {
+            self.end_service(&*image.header(), &lu.id).await;
             if let Err(error) = image.lock_release().await {
                 warn!(%error, "cannot release the lock");
             }
             close(image).await;
         }
         info!(epoch = epoch.0, "released");
+    }
+
+    /// Leaves the image to other clients if an administrator has released or removed the LU. No later owner then asks them
+    /// for the lock.
+    async fn end_service(&self, header: &dyn Header, id: &LuId) {
+        let stays =
+            self.shared.maps.borrow().lu(id).is_some_and(|lu| !lu.released || paused_at(lu).is_some());
+        if !stays && let Err(error) = header.remove_note(OwnerNote::ServedAs, &id.to_string()).await {
+            warn!(%error, "cannot note the end of the service in the image's header");
+        }
     }
 
     /// Applies this holder's last step to the LU record. A lost record with reservations is stored again first.

@@ -14,10 +14,9 @@
 //!   image client has that OSD map. We never fence our own client.
 //! * A previous holder that is alive gets time to release the LU; see [`lus_map::record::handover`]. That time starts
 //!   once the image is open here, without the lock, so a daemon that cannot open the image never takes the LU away.
-//! * A lock is only broken if its holder is fenced permanently. A client that does not belong to LUS is asked for the
-//!   lock only if it has taken it to continue an owner's work. But `rbd_lock_acquire` asks any client that takes
-//!   the lock after the holders were listed. If a client agrees and then stops responding, librbd blocklists it and
-//!   breaks its lock. Otherwise such a client is fenced only if a crash has left that outcome unknown for ten minutes.
+//! * A lock is only broken if its holder is fenced permanently. A client that does not belong to LUS is never fenced. It
+//!   is asked for the lock if the LU has been in service since its last release. `rbd_lock_acquire` also asks any client
+//!   that takes the lock after the holders were listed.
 //! * The LU is only served if the lock was acquired under this record, librbd confirms that we own it, and librbd knows
 //!   the current header. Another client may have changed that (size, snapshots) without a notification.
 
@@ -57,12 +56,23 @@ pub enum LockerStatus {
     /// The lock holder belongs to another daemon that has given up the LU, or to a short `lus` command. It is expected
     /// to release the lock shortly.
     Leaving,
-    /// A client that does not belong to LUS, and is left alone.
+    /// A client that does not belong to LUS, and has locked an LU that is new or was released. It is left alone.
     Foreign,
-    /// A client that does not belong to LUS, and took the lock to continue an owner's work. It is asked for the lock.
-    Interposed,
+    /// A client that does not belong to LUS, and has locked an LU that is in service. It is asked for the lock.
+    Intruding,
     /// A client that does not belong to LUS, and has agreed to release the lock.
     Releasing,
+}
+
+/// The state of the check of an image's object map, which follows the acquisition of its lock.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MapCheck {
+    /// No note is known to call for it.
+    Needless,
+    /// A note calls for it.
+    Due,
+    /// It has passed in this attempt.
+    Passed,
 }
 
 /// The facts gathered so far during one attempt to acquire an LU.
@@ -95,6 +105,8 @@ pub struct Facts {
     pub unlock_overdue: bool,
     /// True once `rbd_lock_acquire` has succeeded.
     pub acquired: bool,
+    /// Whether the header's notes call for a check of the object map.
+    pub map_check: MapCheck,
     /// True once the OSD has confirmed that we own the lock.
     pub confirmed: bool,
 }
@@ -116,7 +128,7 @@ pub enum Step {
     SeeOsdMap,
     /// Replace the LU record with this one by compare-and-set.
     Write(LuRecord),
-    /// Open the image read-write.
+    /// Open the image read-write, and read its properties.
     Open,
     /// List the holders of the exclusive lock.
     ListLockers,
@@ -133,6 +145,8 @@ pub enum Step {
     Acquire,
     /// Verify lock ownership with the OSD (`rbd_is_exclusive_lock_owner`), and compare the header with librbd's.
     Confirm,
+    /// Repair the object map, if a note shows that another client's operation may have damaged it.
+    CheckMap,
     /// The LU has been acquired. Serve it under the LU epoch (ownership generation) in its ownership record.
     Serve,
     /// The attempt to acquire the LU cannot continue. Retry later.
@@ -210,6 +224,7 @@ impl Facts {
             standing: None,
             unlock_overdue: false,
             acquired: false,
+            map_check: MapCheck::Needless,
             confirmed: false,
         }
     }
@@ -249,6 +264,9 @@ impl Facts {
         let Some(image) = &self.image else { return Step::Open };
         if let Some(obstacle) = image.obstacle() {
             return Step::Wait(obstacle);
+        }
+        if self.map_check == MapCheck::Due {
+            return Step::CheckMap;
         }
         if self.acquired {
             return if self.confirmed { Step::Serve } else { Step::Confirm };
@@ -320,7 +338,7 @@ impl Facts {
             Some(LockerStatus::Leaving) if self.unlock_overdue => Step::Fence(addr.clone()),
             Some(LockerStatus::Leaving) => Step::AwaitUnlock(locker.clone()),
             Some(LockerStatus::Releasing) => Step::Acquire,
-            Some(LockerStatus::Interposed) => Step::RequestLock(locker.clone()),
+            Some(LockerStatus::Intruding) => Step::RequestLock(locker.clone()),
             Some(LockerStatus::Foreign) => Step::Wait(Obstacle::ForeignHolder(locker.clone())),
         }
     }

@@ -325,6 +325,7 @@ impl OpenImage for CephImage {
             chain: self.chain.clone(),
             space: self.space.clone(),
             access: self.access.clone(),
+            lost_watch: self.image.lost_watch(),
         })
     }
 
@@ -540,6 +541,7 @@ struct CephHeader {
     chain: Arc<Chain>,
     space: Arc<ImageSpace>,
     access: Arc<PoolAccess>,
+    lost_watch: Option<tokio::sync::watch::Receiver<bool>>,
 }
 
 impl Header for CephHeader {
@@ -589,6 +591,10 @@ impl Header for CephHeader {
         Box::pin(self.pool.repair_rolled_back_map(&self.image_id, |_, _| ()))
     }
 
+    fn repair_flatten(&self) -> Boxed<'_, Result<u64, Error>> {
+        Box::pin(self.pool.repair_flattened_map(&self.image_id))
+    }
+
     fn finish_copy_ups(&self) -> Boxed<'_, Result<(), Error>> {
         Box::pin(async {
             // The writable handle of an image with a journal reads only with the lock.
@@ -608,8 +614,9 @@ impl Header for CephHeader {
 
     fn inspect(&self, header_changed: bool) -> Option<Boxed<'static, Result<Inspection, Error>>> {
         let (space, needs_reopen) = (self.space.clone(), self.space.needs_reopen());
-        if !header_changed && !needs_reopen && self.chain.ancestors.is_empty() && self.chain.pools.len() == 1
-        {
+        let has_lost_watch = self.lost_watch.as_ref().is_some_and(|lost| *lost.borrow());
+        let stands_alone = self.chain.ancestors.is_empty() && self.chain.pools.len() == 1;
+        if !header_changed && !needs_reopen && !has_lost_watch && stands_alone {
             return None;
         }
         let (pool, image_id, opened) = (self.pool.clone(), self.image_id.clone(), self.chain.clone());
@@ -629,6 +636,12 @@ impl Header for CephHeader {
                     || now.hazard.is_some()
                     || !now.header.features.contains(Features::EXCLUSIVE_LOCK)
                     || (has_parent && now.ancestors != opened.ancestors),
+                // An unsafe option would make the reopen fail.
+                has_lost_watch: has_lost_watch
+                    && pool
+                        .image_options()
+                        .await
+                        .is_ok_and(|it| it.with_overrides(&now.header).check().is_ok()),
                 has_parent,
                 unsafe_option: ImageOptions::default().with_overrides(&now.header).check().err(),
             })

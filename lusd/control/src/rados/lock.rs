@@ -38,8 +38,7 @@ pub(super) async fn is_listed(header: &dyn Header, client: &ClientAddr) -> Resul
 /// Sends the notification with which librbd and the kernel ask for the lock of the header `object`. Returns whether the
 /// holder has agreed.
 ///
-/// `rbd_lock_acquire` asks too, but cannot be cancelled, and breaks the lock of a holder that does not answer. It
-/// blocklists that client for only an hour, after which the client's old writes could still arrive.
+/// `rbd_lock_acquire` asks too, but cannot be cancelled, and waits 30 s for a holder that does not answer.
 pub(super) async fn request(pool: &Pool, object: &str) -> Result<bool, Error> {
     let (client, watch, force) = (pool.cluster().instance_id(), 0u64, 0u8);
     let body =

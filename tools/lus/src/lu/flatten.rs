@@ -9,7 +9,7 @@ use std::time::Duration;
 use lus_map::advice::printable;
 use lus_map::request::Request;
 use lus_map::{LuId, LuName, command};
-use lusd_ceph::{Chain, Counted, Errno, Features, Image, ImageHeader, Maintenance, OpenMode, OwnerNote};
+use lusd_ceph::{Chain, Counted, Errno, Features, Image, ImageHeader, OpenMode, OwnerNote};
 use lusd_safeguards::{copy_up_all, mark_for_resync};
 use tokio::time::sleep;
 
@@ -136,7 +136,7 @@ async fn copy_from_parent(session: &Session, disk: &Disk) -> Result<lusd_ceph::R
 /// Returns the global ID of the client whose flatten an owner has begun and not completed.
 async fn flatten_requester(disk: &Disk) -> Result<Option<u64>> {
     let notes = disk.pool.owner_notes(&disk.image_id).await?;
-    Ok(notes.get(OwnerNote::Requester(Maintenance::Flatten)).and_then(|id| id.parse().ok()))
+    Ok(notes.get(OwnerNote::FlattenRequester).and_then(|id| id.parse().ok()))
 }
 
 /// Refuses to copy up beside the flatten of a client that is still alive. That client would resume it after a cancellation.

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use lus_map::change::lu::FoundImage;
 use lus_map::{Backend, ImageSpec, Lu, LuId, LuName, LunMapping, LusMap, change, command};
-use lusd_ceph::{Errno, Image, ImageLocation, Mark, OpenMode, Pool, TrashSource};
+use lusd_ceph::{Errno, Image, ImageLocation, Mark, OpenMode, OwnerNote, Pool, TrashSource};
 use tokio::time::Instant;
 
 use super::disk::no_such_lu;
@@ -49,6 +49,12 @@ pub(super) async fn release(session: &Session, name: &LuName) -> Result<Reply> {
         }
     };
     until_free(&pool, image_id, &changed.map, name).await?;
+    // The tag needs the lock. librbd would take it from a client outside LUS, and fence one that does not respond.
+    let locks = image::locks(&pool, image_id, &changed.map, None).await.unwrap_or_default();
+    if let Some(lock) = takeover::blocking_lock(session, locks).await {
+        return Ok(reply
+            .note(format!("its image could not be tagged with the logical unit's id: {lock} has its lock")));
+    }
     Ok(match set_metadata_locked(&pool, image_id, LU_ID_KEY, Some(&lu.id.to_string())).await {
         Ok(()) => reply,
         Err(failure) => reply
@@ -189,6 +195,11 @@ pub(super) async fn reacquire(
     session.claimed()?;
     if from.is_some() {
         migrate::forget_lost(session, lu).await?;
+    }
+    if lu.released {
+        // An owner removes this note at a release, but there may have been none. With it, the next owner would take the lock
+        // from a client that uses the released image.
+        pool.remove_owner_note(&found.image_id, OwnerNote::ServedAs, &lu.id.to_string()).await?;
     }
     let mut changed =
         session.change(|map, origin| change::lu::reacquire(map, origin, name, Some(&found))).await?;

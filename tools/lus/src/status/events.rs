@@ -25,7 +25,8 @@ Event kinds:
     verdict    a daemon was declared down
     leader     a daemon became the leader or stopped being the leader
     failover   a logical unit or floating portal moved to another daemon because its owner was not up
-    move       a logical unit or floating portal moved to another daemon without a failure, or was pinned or unpinned
+    move       a logical unit or floating portal moved to another daemon without a failure, or was pinned or unpinned;
+               or its owner asked a non-LUS client for the image's lock
     fence      a RADOS client was blocklisted: a client of a down or restarted daemon, a client that a daemon no longer uses,
                a client that did not release a logical unit, or a non-LUS client fenced by lus lu takeover
     register   a daemon started

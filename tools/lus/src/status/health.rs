@@ -282,8 +282,8 @@ mod tests {
              [ERR] LUS_LU_NOT_SERVED: 1 logical unit is not served by its owner\n    \
              rbd/4 is placed on lus.a, but no daemon has held it since it was released\n\
              [ERR] LUS_FOREIGN_HOLDER: 1 logical unit is locked by a non-LUS client\n    \
-             rbd/3 is locked by FOREIGN client client.9 (192.0.2.9:0/9); a command such as rbd flatten keeps the lock \
-             until it ends, and lus lu flatten completes an interrupted flatten; to take it over: lus lu takeover rbd/3\n\
+             rbd/3 is locked by FOREIGN client client.9 (192.0.2.9:0/9); let that client close the image; if it was \
+             killed in a flatten, lus lu flatten completes that after the takeover; to take it over: lus lu takeover rbd/3\n\
              [WRN] LUS_LU_STARTING: 1 logical unit is not served yet\n    \
              rbd/2 is opening\n\
              [WRN] LUS_IMAGE_MISSING: 1 logical unit without a readable image\n    \

@@ -304,6 +304,8 @@ fn reacquire_names_the_client_that_keeps_the_disk_from_being_served() {
     f.lus(&format!("lu create {image} 64M")).message();
     f.lus(&format!("lu release {image}")).message();
     let lock_holder = lock_image(&f, &image);
+    let released = f.lus(&format!("lu release {image}"));
+    assert!(released.message().contains(&format!("({}) has its lock", lock_holder.addr)), "{released:?}");
     let reacquire = || f.lus(&format!("lu reacquire {image}")).message().to_owned();
     let message = reacquire();
     assert!(message.contains("is reacquired, but it is not served until FOREIGN client"), "{message}");

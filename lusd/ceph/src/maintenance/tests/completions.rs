@@ -35,7 +35,7 @@ async fn only_a_success_of_this_handle_is_repeated() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn repeated_request_begins_no_checks_and_displaces_no_other_requester() {
+async fn repeated_request_begins_no_checks() {
     let (ceph, watch) = start_owner().await;
     succeed(&ceph, REBUILD, CLIENT).await;
     ceph.request(REBUILD, OTHER_CLIENT);
@@ -44,7 +44,7 @@ async fn repeated_request_begins_no_checks_and_displaces_no_other_requester() {
     assert_eq!(ceph.settle().await, ["ack", "complete 2 with 0", "ack", "flush"]);
     assert!(watch.rebuilds.may_be_running());
     ceph.report(COMPLETE, OTHER_CLIENT);
-    assert!(ceph.settle().await.contains(&"remove Requester(Rebuild) 3".to_owned()));
+    ceph.settle().await;
     assert!(!watch.rebuilds.may_be_running());
 }
 
@@ -59,7 +59,7 @@ async fn success_is_forgotten_five_minutes_after_its_last_completion() {
     }
     sleep(Duration::from_secs(301)).await;
     ceph.request(REBUILD, CLIENT);
-    assert_eq!(ceph.settle().await, ["read sequence", "set Requester(Rebuild) 2", "ack"]);
+    assert_eq!(ceph.settle().await, ["read sequence", "ack"]);
     assert!(watch.rebuilds.may_be_running(), "librbd may run it again");
 }
 

@@ -1,4 +1,4 @@
-//! Acknowledgements, the notes of requesters, flattens, and the renewal of the watch.
+//! Acknowledgements, the note of a flatten, its copy-ups, and the renewal of the watch.
 
 use tokio::time::sleep;
 
@@ -16,58 +16,31 @@ async fn only_an_empty_notification_is_acknowledged_with_a_payload() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn requester_is_noted_from_before_the_acknowledgement_until_its_operation_completes() {
+async fn flatten_is_noted_from_before_the_acknowledgement_until_it_completes() {
     let (ceph, _watch) = start_owner().await;
-    ceph.request(SPARSIFY, CLIENT);
-    assert_eq!(ceph.settle().await, ["set Requester(Sparsify) 2", "ack"]);
+    ceph.request(FLATTEN, CLIENT);
+    assert_eq!(ceph.settle().await, ["set FlattenRequester 2", "ack"]);
+    ceph.request(SPARSIFY, OTHER_CLIENT);
     ceph.report(COMPLETE, OTHER_CLIENT);
-    assert_eq!(ceph.settle().await, ["ack"]);
+    assert_eq!(ceph.settle().await, ["ack", "ack"]);
     ceph.send_with(OWNER, COMPLETE, CLIENT, -libc::ERESTART);
     assert_eq!(ceph.settle().await, ["ack"], "the requester will ask the next holder");
     ceph.report(COMPLETE, CLIENT);
-    assert_eq!(
-        ceph.settle().await,
-        ["remove Requester(Sparsify) 2", "remove Requester(Interrupted) 2", "ack"]
-    );
-}
-
-#[tokio::test(start_paused = true)]
-async fn interrupted_operation_of_unknown_kind_is_noted_until_its_repetition_completes() {
-    let (ceph, _watch) = start_owner().await;
-    ceph.send_with(OTHER_CLIENT, COMPLETE, CLIENT, -libc::ERESTART);
-    assert_eq!(ceph.settle().await, ["set Requester(Interrupted) 2", "ack"]);
-    ceph.request(SPARSIFY, CLIENT);
-    ceph.settle().await;
-    ceph.report(COMPLETE, CLIENT);
-    assert_eq!(
-        ceph.settle().await,
-        ["remove Requester(Sparsify) 2", "remove Requester(Interrupted) 2", "ack"]
-    );
-    ceph.report(COMPLETE, CLIENT);
-    assert_eq!(ceph.settle().await, ["ack"], "the request is forgotten under both kinds");
+    assert_eq!(ceph.settle().await, ["remove FlattenRequester 2", "ack"]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn slow_removal_of_a_note_does_not_overtake_the_next_request() {
     let (ceph, _watch) = start_owner().await;
-    ceph.request(SPARSIFY, CLIENT);
+    ceph.request(FLATTEN, CLIENT);
     ceph.settle().await;
     let stall = ceph.0.stall.lock().await;
     ceph.report(COMPLETE, CLIENT);
     ceph.settle().await;
-    ceph.send_with(CLIENT, COMPLETE, CLIENT, -libc::ERESTART);
+    ceph.request(FLATTEN, CLIENT);
     ceph.settle().await;
     drop(stall);
-    assert_eq!(
-        ceph.settle().await,
-        [
-            "remove Requester(Sparsify) 2",
-            "remove Requester(Interrupted) 2",
-            "ack",
-            "set Requester(Interrupted) 2",
-            "ack"
-        ]
-    );
+    assert_eq!(ceph.settle().await, ["remove FlattenRequester 2", "ack", "set FlattenRequester 2", "ack"]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -106,7 +79,7 @@ async fn lost_watch_is_renewed_until_that_succeeds() {
     (0..2).for_each(|_| ceph.fail("watch", Errno::ETIMEDOUT));
     ceph.lose_watch();
     sleep(Duration::from_secs(10)).await;
-    assert_eq!(ceph.settle().await, ["watch"; 3]);
+    assert_eq!(ceph.settle().await, ["watch", "watch", "watch", "flush", "mark {} in head"]);
     ceph.deliver(CLIENT, Vec::new());
     watch.close();
     assert_eq!(ceph.settle().await, ["ack lus", "unwatch"]);

@@ -8,7 +8,7 @@ async fn start_rebuild() -> (Fake, Arc<HeaderWatch<Fake>>) {
     let (ceph, watch) = start_owner().await;
     ceph.state().snapshots = vec![4, 5];
     ceph.request(REBUILD, CLIENT);
-    assert_eq!(ceph.settle().await, ["read sequence", "set Requester(Rebuild) 2", "ack"]);
+    assert_eq!(ceph.settle().await, ["read sequence", "ack"]);
     (ceph, watch)
 }
 
@@ -110,88 +110,45 @@ async fn all_objects_are_looked_up_if_a_flatten_has_overlapped_the_rebuild() {
     }
 }
 
+/// A rebuild that waits for an OSD is silent, and an interrupted requester repeats nothing.
 #[tokio::test(start_paused = true)]
-async fn lost_watch_counts_as_a_rebuild_until_one_would_have_shown_itself() {
-    for (has_lock, flushes) in [(true, &["flush"][..]), (false, &[])] {
+async fn lost_watch_counts_as_a_rebuild_until_the_handle_is_closed() {
+    let (ceph, watch) = start_rebuild().await;
+    ceph.lose_watch();
+    ceph.settle().await;
+    ceph.report(COMPLETE, CLIENT);
+    sleep(Duration::from_secs(3600)).await;
+    assert!(watch.rebuilds.may_be_running());
+}
+
+#[tokio::test(start_paused = true)]
+async fn reopen_is_due_only_after_the_renewal_and_the_changes_in_flight() {
+    for (has_lock, calls) in [(true, &["watch", "flush", "mark {} in head"][..]), (false, &["watch"])] {
         let (ceph, watch) = if has_lock { start_owner().await } else { start(Timeouts::default()).await };
         let stall = ceph.0.stall.lock().await;
         ceph.lose_watch();
-        assert!(watch.rebuilds.may_be_running());
         sleep(Duration::from_secs(600)).await;
+        assert!(watch.rebuilds.may_be_running() && !*watch.was_lost.borrow());
         drop(stall);
-        // A requester repeats its request after 30 s.
-        sleep(Duration::from_secs(31)).await;
-        assert_eq!(ceph.settle().await, ["watch"]);
-        assert!(watch.rebuilds.may_be_running());
-        sleep(Duration::from_secs(30)).await;
-        assert_eq!(ceph.settle().await, flushes, "a flush would request the lock");
-        assert!(!watch.rebuilds.may_be_running());
+        assert_eq!(ceph.settle().await, calls, "without the lock, a flush would request it");
+        assert!(*watch.was_lost.borrow());
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn each_loss_of_the_watch_has_its_own_aftermath() {
-    let (ceph, watch) = start_owner().await;
-    for _ in 0..2 {
-        ceph.lose_watch();
-        sleep(Duration::from_secs(30)).await;
-        assert!(watch.rebuilds.may_be_running());
-    }
-    sleep(Duration::from_secs(30)).await;
-    assert!(!watch.rebuilds.may_be_running());
-}
-
-/// librbd reports progress only when it starts an object, and an interrupted requester repeats nothing.
-#[tokio::test(start_paused = true)]
-async fn rebuild_that_stalls_after_a_lost_watch_is_checked_until_it_completes() {
-    let (ceph, watch) = start_rebuild().await;
-    ceph.lose_watch();
-    sleep(Duration::from_secs(600)).await;
-    assert!(watch.rebuilds.may_be_running());
-    ceph.report(COMPLETE, CLIENT);
-    ceph.settle().await;
-    assert!(!watch.rebuilds.may_be_running());
-}
-
-#[tokio::test(start_paused = true)]
-async fn progress_of_an_unknown_operation_of_the_owner_counts_as_a_rebuild_after_a_lost_watch() {
-    for (is_lost, notifier, is_known, expected) in [
-        (true, OWNER, false, true),
-        (false, OWNER, false, false),
-        (true, OTHER_CLIENT, false, false),
-        (true, OWNER, true, false),
-    ] {
+async fn clone_that_loses_its_watch_is_noted_before_the_reopen_unless_it_was_flattened_earlier() {
+    for (result, is_noted) in [(0, false), (-libc::EIO, true), (-libc::ERESTART, true)] {
         let (ceph, watch) = start_owner().await;
-        if is_known {
-            ceph.request(SPARSIFY, CLIENT);
-        }
-        if is_lost {
-            ceph.lose_watch();
-        }
+        watch.note_parent();
+        ceph.request(FLATTEN, CLIENT);
+        ceph.send_with(OWNER, COMPLETE, CLIENT, result);
         ceph.settle().await;
-        ceph.send_with(notifier, PROGRESS, CLIENT, 0);
-        sleep(Duration::from_secs(600)).await;
-        assert_eq!(watch.rebuilds.may_be_running(), expected, "{is_lost} {notifier} {is_known}");
-        ceph.report(COMPLETE, CLIENT);
-        ceph.settle().await;
-        assert!(!watch.rebuilds.may_be_running());
-    }
-}
-
-/// A requester does not repeat its request while it sees progress.
-#[tokio::test(start_paused = true)]
-async fn rebuild_that_was_requested_before_a_lost_watch_is_checked_until_it_completes() {
-    for (op, result) in [(REBUILD, 0), (COMPLETE, -libc::ERESTART)] {
-        let (ceph, watch) = start_owner().await;
-        ceph.send_with(CLIENT, op, CLIENT, result);
+        ceph.fail("set UnwatchedClone", Errno::ENOSPC);
         ceph.lose_watch();
-        for _ in 0..10 {
-            sleep(Duration::from_secs(9)).await;
-            ceph.report(PROGRESS, CLIENT);
-            assert!(watch.rebuilds.may_be_running(), "{op}");
-        }
-        ceph.report(COMPLETE, CLIENT);
         ceph.settle().await;
-        assert!(!watch.rebuilds.may_be_running());
+        assert_eq!(*watch.was_lost.borrow(), !is_noted, "{result}");
+        sleep(Duration::from_secs(2)).await;
+        assert_eq!(ceph.settle().await.contains(&"set UnwatchedClone 1".to_owned()), is_noted, "{result}");
+        assert!(*watch.was_lost.borrow());
     }
 }

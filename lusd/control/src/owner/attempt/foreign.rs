@@ -1,68 +1,55 @@
 //! The steps of an attempt that concern clients outside LUS.
 //!
-//! Such a client is asked for the lock only if the [notes](lusd_ceph::OwnerNote) show that it waits for an operation that
-//! it has requested from an owner. It has then taken a free lock only to continue, and sends the rest of its work to the
-//! next holder. Any other client may be a running VM, or a rollback that must not be interrupted.
+//! Any client can take the lock between two owners, and librbd keeps it until somebody asks. An owner therefore asks every
+//! holder of an LU that is in service. That interrupts the holder's operation: a flatten continues in the owner, and a
+//! rollback fails. The holder of an LU that is new or was released may be a running VM, and is left alone.
 
 use std::time::Duration;
 
-use lus_map::{ClientAddr, Timestamp};
-use lusd_ceph::{Errno, Error, Maintenance, OwnerNote, OwnerNotes};
-use tracing::{info, warn};
+use lus_map::ClientAddr;
+use lus_map::change::fence;
+use lusd_ceph::{Errno, Error, OwnerNote, OwnerNotes};
+use tracing::{debug, info, warn};
 
 use super::{AcquireError, Attempt, flattens};
 use crate::owner::pool_semaphore::Admission;
-use crate::owner::steps::{LockHolder, LockerStatus, Obstacle};
-use crate::rados::fencer::FenceError;
+use crate::owner::steps::{LockHolder, LockerStatus, MapCheck, Obstacle};
 
 /// Poll interval while waiting for a client outside LUS to release the exclusive lock.
 const FOREIGN_POLL: Duration = Duration::from_millis(50);
 
-/// After this time, the blocklist may no longer show that librbd has evicted a client. Ceph's default of an hour can be
-/// lowered, and the daemons' clocks can differ.
-const EVICTION_TRACE: Duration = Duration::from_secs(600);
+/// Returns whether [`Attempt::check_map`] has work.
+pub(super) fn needs_map_check(notes: &OwnerNotes) -> bool {
+    notes.get(OwnerNote::Asked).or(notes.get(OwnerNote::UnwatchedClone)).is_some()
+}
 
 impl Attempt<'_> {
-    /// Classifies the lock holder `addr`, which does not belong to LUS.
-    pub(super) async fn classify_foreign(&self, addr: &ClientAddr) -> Result<LockerStatus, AcquireError> {
-        let notes = self.image()?.header().notes().await?;
-        let locker = self.facts.lockers.as_ref().and_then(|lockers| lockers.first());
-        Ok(if self.settle_request(&notes).await?.as_ref() == Some(addr) {
-            LockerStatus::Fenced
-        } else if locker.is_some_and(|locker| notes.is_requester(&locker.client)) {
-            LockerStatus::Interposed
-        } else {
-            LockerStatus::Foreign
-        })
-    }
-
-    /// Returns the failure of an attempt that a client outside LUS blocks. No host can depend on an LU that was never
-    /// served, and a wait would only hang its scan. The new image of a migration has no notes yet.
-    pub(super) async fn blocked_by(&self, obstacle: Obstacle) -> Result<AcquireError, AcquireError> {
-        let notes = self.image()?.header().notes().await?;
-        let hosts_wait = self.was_served(&notes) || self.lu.migration.is_some();
-        Ok(if hosts_wait { AcquireError::Contended(obstacle) } else { obstacle.into() })
+    /// Returns whether hosts may depend on the LU. Otherwise a wait for its lock would only hang their scans. The new image
+    /// of a migration has no notes yet.
+    pub(super) async fn is_in_service(&self) -> Result<bool, AcquireError> {
+        Ok(self.lu.migration.is_some() || self.was_served(&self.image()?.header().notes().await?))
     }
 
     fn was_served(&self, notes: &OwnerNotes) -> bool {
         notes.get(OwnerNote::ServedAs) == Some(self.lu.id.to_string().as_str())
     }
 
-    /// Brings the notes up to date for an LU that is about to be served.
-    pub(super) async fn update_notes(&self, notes: &OwnerNotes) -> Result<(), AcquireError> {
-        let header = self.image()?.header();
-        self.settle_request(notes).await?;
+    /// Tells later owners that the LU is in service.
+    pub(super) async fn note_service(&self, notes: &OwnerNotes) -> Result<(), AcquireError> {
         if !self.was_served(notes) {
+            let header = self.image()?.header();
             tolerate_full_pool(header.set_note(OwnerNote::ServedAs, &self.lu.id.to_string()).await)?;
         }
         Ok(())
     }
 
-    /// Asks a client outside LUS for the lock.
+    /// Asks a client outside LUS for the lock. The note comes first, so that the map is checked even if this daemon dies.
     pub(super) async fn request_lock(&mut self, locker: LockHolder) -> Result<(), AcquireError> {
         self.admission = Admission::default();
-        self.asked.clone_from(&locker.addr);
-        if self.image()?.header().request_lock().await? {
+        let header = self.image()?.header();
+        let client = format!("{} ({})", locker.client, locker.addr.as_ref().map_or("", ClientAddr::as_str));
+        tolerate_full_pool(header.set_note(OwnerNote::Asked, &client).await)?;
+        if header.request_lock().await? {
             info!(client = %locker.client, "a client outside LUS has agreed to release the exclusive lock");
             self.facts.note_standing(LockerStatus::Releasing);
         } else if !self.await_unlock(&locker, FOREIGN_POLL).await? {
@@ -71,67 +58,47 @@ impl Attempt<'_> {
         Ok(())
     }
 
-    /// Calls `rbd_lock_acquire`, which may evict the client that this attempt has asked for the lock. The note that names
-    /// that client is set and removed within this step, which a move or an orderly stop does not cancel.
-    pub(super) async fn lock_acquire(&mut self) -> Result<(), AcquireError> {
+    /// Repairs the object map as the notes require. This follows the acquisition of the lock, because a client that has
+    /// released it may take it again at once. librbd has thus loaded the map already, so a repair ends the attempt.
+    pub(super) async fn check_map(&mut self) -> Result<(), AcquireError> {
         let header = self.image()?.header();
-        if let Some(addr) = &self.asked {
-            let note = format!("{addr} {}", self.shared.store.origin().when.0);
-            tolerate_full_pool(header.set_note(OwnerNote::Releasing, &note).await)?;
+        let (notes, mut objects) = (header.notes().await?, 0);
+        if let Some(client) = notes.get(OwnerNote::Asked) {
+            objects += self.repair_rollback().await?;
+            self.record_request(client);
+            // The holder may also have demoted the image, or moved it to the trash.
+            self.facts.image = None;
         }
-        match self.image()?.lock_acquire().await {
-            Ok(()) => self.facts.acquired = true,
-            Err(error) if error.errno() == Errno::EROFS => {}
-            Err(error) => return Err(error.into()),
+        if let Some(owner) = notes.get(OwnerNote::UnwatchedClone) {
+            self.admission = Admission::default();
+            objects += report_repair(header.repair_flatten().await, "a flatten")?;
+            tolerate_full_pool(header.remove_note(OwnerNote::UnwatchedClone, owner).await)?;
         }
-        if self.asked.is_some() {
-            self.settle_request(&header.notes().await?).await?;
-        }
-        if self.facts.acquired { Ok(()) } else { Err(AcquireError::LockTaken) }
+        self.facts.map_check = MapCheck::Passed;
+        if objects == 0 { Ok(()) } else { Err(AcquireError::MapRepaired) }
     }
 
-    /// Extends the eviction of the client that the note [`OwnerNote::Releasing`] names, and returns that client. Removes the
-    /// note if there is nothing to extend. The map learns of a fence in the background, so otherwise the note stays.
-    async fn settle_request(&self, notes: &OwnerNotes) -> Result<Option<ClientAddr>, AcquireError> {
-        let Some(note) = notes.get(OwnerNote::Releasing) else { return Ok(None) };
-        let evicted = self.extend_eviction(note).await?;
-        if evicted.is_none() {
-            tolerate_full_pool(self.image()?.header().remove_note(OwnerNote::Releasing, note).await)?;
+    /// Repairs the object map after a holder that may have been in a rollback. Returns the number of objects that it lacked.
+    async fn repair_rollback(&mut self) -> Result<u64, AcquireError> {
+        self.admission = Admission::default();
+        let header = self.image()?.header();
+        let objects = report_repair(header.repair_rollback().await, "an interrupted rollback")?;
+        if let Some(client) = header.notes().await?.get(OwnerNote::Asked) {
+            tolerate_full_pool(header.remove_note(OwnerNote::Asked, client).await)?;
         }
-        Ok(evicted)
+        Ok(objects)
     }
 
-    /// If a client agrees to release the lock and then stops responding, librbd blocklists it for only an hour. Records
-    /// that fence in the map, so that the leader renews it, even if the daemon that evicted the client has crashed. Returns
-    /// the client, unless the map had its fence already.
-    ///
-    /// If no daemon has looked for a long time, that entry may have expired. A client that does not watch the image any more
-    /// is then fenced, because it may only be frozen.
-    async fn extend_eviction(&self, note: &str) -> Result<Option<ClientAddr>, AcquireError> {
-        let asked = parse_releasing(note);
-        let Some((addr, since)) =
-            asked.filter(|(addr, _)| self.shared.maps.borrow().fenced_at(addr).is_none())
-        else {
-            return Ok(None);
-        };
-        let is_listed = self.shared.control.blocklist().await.map_err(FenceError::from)?.contains_key(&addr);
-        if !is_listed
-            && (since.is_none_or(|since| since.distance(self.shared.store.origin().when) < EVICTION_TRACE)
-                || self.image()?.header().watchers().await?.iter().any(|watcher| watcher == addr.as_str()))
-        {
-            return Ok(None);
-        }
-        let fenced = self.shared.fencer.fence(&addr).await?;
-        self.record_fence(&self.shared.maps.borrow(), fenced);
-        if !is_listed {
-            warn!(client = %addr, "fenced a client outside LUS whose eviction may have expired");
-            self.client.wait_for_latest_osdmap().await?;
-            if self.facts.acquired {
-                // The client may have changed the object map after librbd has loaded it.
-                return Err(AcquireError::LockTaken);
+    /// Adds an event for a client that was asked for the lock, in the background.
+    fn record_request(&self, client: &str) {
+        let reason = format!("asked {client}, which is not part of LUS, to release the lock");
+        let (store, lu) = (self.shared.store.clone(), self.lu.id);
+        tokio::spawn(async move {
+            if let Err(error) = store.update(|map, origin| fence::note_lock(map, origin, &lu, &reason)).await
+            {
+                debug!(%error, "cannot record the request for the lock");
             }
-        }
-        Ok(Some(addr))
+        });
     }
 
     /// Repairs what a fenced holder may have left in the object map. Its lock stays until then, so that the next attempt
@@ -143,19 +110,13 @@ impl Attempt<'_> {
         };
         let header = self.image()?.header();
         if !locker.addr.as_ref().is_some_and(is_known) {
-            self.admission = Admission::default();
-            match header.repair_rollback().await {
-                Ok(0) => {}
-                Ok(objects) => warn!(objects, "repaired the object map after an interrupted rollback"),
-                Err(error @ Error::Malformed { .. }) => warn!(%error, "cannot check the object map"),
-                Err(error) => return Err(error.into()),
-            }
+            self.repair_rollback().await?;
         }
         if header.ancestors().is_empty() || !lusd_ceph::flatten_skips_listed_objects() {
             return Ok(());
         }
         // `lus lu flatten` is fenced and starts again. Any other flatten continues as soon as the lock has a new holder.
-        let note = OwnerNote::Requester(Maintenance::Flatten);
+        let note = OwnerNote::FlattenRequester;
         let notes = header.notes().await?;
         let Some(requester) = notes.get(note) else { return Ok(()) };
         let (watchers, commands) = (header.watchers().await?, flattens(&map, self.lu));
@@ -172,10 +133,17 @@ impl Attempt<'_> {
     }
 }
 
-/// Parses the note [`OwnerNote::Releasing`]. Older daemons write no time.
-fn parse_releasing(note: &str) -> Option<(ClientAddr, Option<Timestamp>)> {
-    let (addr, since) = note.split_once(' ').unwrap_or((note, ""));
-    Some((addr.parse().ok()?, since.parse().ok().map(Timestamp)))
+/// Logs the result of a repair after `cause`, and returns the number of objects that the map lacked.
+fn report_repair(result: Result<u64, Error>, cause: &str) -> Result<u64, Error> {
+    match result {
+        Ok(objects @ 1..) => warn!(objects, "repaired the object map after {cause}"),
+        Err(error @ Error::Malformed { .. }) => {
+            warn!(%error, "cannot check the object map");
+            return Ok(0);
+        }
+        _ => {}
+    }
+    result
 }
 
 /// A disk is served in a full pool too.

@@ -182,7 +182,7 @@ fn takeover_acquires_a_free_image_lock_but_breaks_a_held_one_only_after_its_hold
 fn takeover_asks_a_non_lus_client_to_release_the_lock() {
     let mut f = Facts { image: Some(GOOD), lockers: Some(vec![locker(1)]), ..ours() };
     assert_eq!(f.next(), Step::LookUp(addr(1)));
-    f.note_standing(LockerStatus::Interposed);
+    f.note_standing(LockerStatus::Intruding);
     assert_eq!(f.next(), Step::RequestLock(locker(1)));
     assert!(f.next().is_cancellable() && !f.next().calls_librbd());
     let overdue = Facts { standing: Some(LockerStatus::Foreign), unlock_overdue: true, ..f.clone() };
@@ -204,6 +204,11 @@ fn takeover_asks_a_non_lus_client_to_release_the_lock() {
 fn lock_ownership_is_confirmed_before_serving() {
     let mut f = Facts { image: Some(GOOD), lockers: Some(vec![]), acquired: true, ..ours() };
     assert_eq!(f.next(), Step::Confirm);
+    f.map_check = MapCheck::Due;
+    assert_eq!(f.next(), Step::CheckMap);
+    assert!(f.next().is_cancellable() && !f.next().calls_librbd());
+    f.map_check = MapCheck::Passed;
+    assert_eq!(f.next(), Step::Confirm, "the check can take long");
     f.confirmed = true;
     assert_eq!(f.next(), Step::Serve);
     let volatile = Facts { has_image: false, ..ours() };
@@ -366,6 +371,7 @@ impl ModelDaemon {
                 world.lock = Some(me);
                 f.acquired = true;
             }
+            Step::CheckMap => f.map_check = MapCheck::Passed,
             Step::Confirm => f.confirmed = world.lock == Some(me),
             Step::Serve => {
                 let record = world.record.as_ref().unwrap();
