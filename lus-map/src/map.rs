@@ -7,6 +7,7 @@ mod crash;
 pub(crate) mod diff;
 mod disk_group;
 pub(crate) mod dump;
+pub mod ended_luns;
 pub mod events;
 pub(crate) mod features;
 pub mod increment;

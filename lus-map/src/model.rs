@@ -135,6 +135,9 @@ pub struct Meta {
     pub flags: BTreeSet<String>,
     /// The preferred location of each pool's LUs, by the pool's name.
     pub pool_locations: BTreeMap<String, Location>,
+    /// The epoch of the last restore that followed a loss, or 0. The map does not know the LUNs of the time before it.
+    #[serde(skip)]
+    pub lost_before: Epoch,
 }
 
 impl Meta {

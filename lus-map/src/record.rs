@@ -19,6 +19,7 @@
 
 mod barriers;
 mod handover;
+mod note;
 mod reservations;
 mod unsettled;
 

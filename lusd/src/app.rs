@@ -353,12 +353,6 @@ async fn register(
         }
     };
     register::check_enabled(&map)?;
-    let map = match earlier.is_some_and(|earlier| earlier.has_checked_luns) {
-        true => map,
-        false => {
-            step("a running daemon to check the restored map", restored::await_survivor(&store, map)).await?
-        }
-    };
     if let Some(earlier) = earlier.filter(|_| !restored::has_old_instance(&map, &config.id)) {
         register::check_not_superseded(&map, &config.id, earlier.up_from)?;
     }
@@ -750,7 +744,9 @@ impl Running {
         self.plane.end(&reason).await?;
         // Hosts must not wait in the backlog of a listener that nobody accepts from.
         process::discard_stored_listeners();
-        let has_checked_luns = is_restore && self.prepare_restored_map(connected, stop).await?;
+        if is_restore {
+            self.prepare_restored_map(connected, stop).await?;
+        }
         let hang = match reason {
             EndReason::HungIo { evidence, .. } => Some(*evidence),
             _ => self.plane.await_hang().await,
@@ -761,8 +757,7 @@ impl Running {
         if let Some(hang) = hang {
             evidence::report_hang(hang).await;
         }
-        let next = RestartState::next(earlier, lived, self.plane.key().up_from);
-        Ok(RunOutcome::Restart(RestartState { has_checked_luns, ..next }))
+        Ok(RunOutcome::Restart(RestartState::next(earlier, lived, self.plane.key().up_from)))
     }
 
     /// Shuts down cleanly. Any RADOS client that cannot be shut down in time is blocklisted by the daemon's next run.

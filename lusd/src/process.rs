@@ -110,8 +110,6 @@ pub struct RestartState {
     pub count: u32,
     /// Identifies the daemon's previous run: the epoch of the LUS map in which that run registered itself.
     pub up_from: Epoch,
-    /// True if that run has checked a restored map against the LUNs that its hosts know.
-    pub has_checked_luns: bool,
 }
 
 impl RestartState {
@@ -124,10 +122,8 @@ impl RestartState {
         let mut words = text.split(' ');
         let mut next = || words.next()?.parse::<u64>().ok();
         let (of, count, up_from) = (next()?, next()?, next()?);
-        // Earlier releases pass only three numbers.
-        let has_checked_luns = next() == Some(1);
         let count = u32::try_from(count).unwrap_or(u32::MAX);
-        (of == u64::from(pid)).then_some(Self { count, up_from: Epoch(up_from), has_checked_luns })
+        (of == u64::from(pid)).then_some(Self { count, up_from: Epoch(up_from) })
     }
 
     /// Returns the delay before the next startup: one second, doubled for each consecutive restart.
@@ -140,7 +136,7 @@ impl RestartState {
     /// `lived`, and had registered itself in epoch `up_from` of the LUS map.
     pub fn next(earlier: Option<Self>, lived: Duration, up_from: Epoch) -> Self {
         let series = earlier.filter(|_| lived < STABLE_UPTIME).map_or(0, |earlier| earlier.count);
-        Self { count: series.saturating_add(1), up_from, has_checked_luns: false }
+        Self { count: series.saturating_add(1), up_from }
     }
 }
 
@@ -171,8 +167,8 @@ pub fn reexec(
     command.env_remove(MONITORS_ENV).envs(monitors.latest().map(|list| (MONITORS_ENV, list)));
     helper.pass_to(&mut command);
     ConfCopy::pass_to(conf, &mut command);
-    let RestartState { count, up_from, has_checked_luns } = restart;
-    let state = format!("{} {count} {} {}", std::process::id(), up_from.0, u8::from(has_checked_luns));
+    let RestartState { count, up_from } = restart;
+    let state = format!("{} {count} {}", std::process::id(), up_from.0);
     command.env(RESTARTED_ENV, state);
     if let Some(working_dir) = working_dir.filter(|working_dir| working_dir.is_dir()) {
         command.current_dir(working_dir);
@@ -412,16 +408,14 @@ mod tests {
         assert_eq!(pauses, [1, 2, 4, 8, 16, 30, 30]);
         let settled = RestartState::next(Some(restart), STABLE_UPTIME, Epoch(9));
         assert_eq!((settled.backoff().as_secs(), settled.up_from), (1, Epoch(9)));
-        assert_eq!(
-            RestartState { count: u32::MAX, up_from: Epoch(1), has_checked_luns: false }.backoff(),
-            RESTART_BACKOFF_MAX
-        );
+        assert_eq!(RestartState { count: u32::MAX, up_from: Epoch(1) }.backoff(), RESTART_BACKOFF_MAX);
     }
 
     #[test]
     fn state_passed_across_a_re_exec_is_accepted_only_if_well_formed_and_written_by_the_same_pid() {
-        for (text, has_checked_luns) in [("17 2 40", false), ("17 2 40 0", false), ("17 2 40 1", true)] {
-            let state = RestartState { count: 2, up_from: Epoch(40), has_checked_luns };
+        // Version 1.0.0-rc.1 passes a fourth number.
+        for text in ["17 2 40", "17 2 40 1"] {
+            let state = RestartState { count: 2, up_from: Epoch(40) };
             assert_eq!(RestartState::parse(text, 17), Some(state));
         }
         for (text, pid) in [("17 2 40", 18), ("17 2", 17), ("", 17), ("17 x 1", 17)] {

@@ -47,7 +47,7 @@ fn child_process_reexecs_while_spawning_threads() {
     panic!(
         "{}",
         reexec(
-            RestartState { count: count + 1, up_from: Epoch(1), has_checked_luns: false },
+            RestartState { count: count + 1, up_from: Epoch(1) },
             None,
             HelperSocket::open(None, None),
             &Default::default(),

@@ -8,6 +8,9 @@ use crate::value::id::DaemonId;
 use crate::value::time::Timestamp;
 pub use crate::value::version::is_older;
 
+/// The first version that keeps the reservations and the ended mappings in the images too.
+pub const NOTES_SINCE: &str = "1.0.0-rc.2";
+
 /// The next step of a rolling upgrade.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Next {

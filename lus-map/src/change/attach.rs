@@ -49,7 +49,9 @@ pub fn map(map: &LusMap, origin: &Origin, request: &MapLun, logins: &Logins) -> 
         });
         return draft.finish(increment.why, format!("{message}; the host sees it once it scans that LUN"));
     }
-    under(request.lun.filter(|lun| lun.number() <= SUGGESTED_LUN_MAX), false).or_else(|_| under(None, false))
+    let is_held = |lun| map.quarantined_luns(&request.target).any(|it| it.lun == lun && it.is_held());
+    under(request.lun.filter(|lun| lun.number() <= SUGGESTED_LUN_MAX && !is_held(*lun)), false)
+        .or_else(|_| under(None, false))
 }
 
 /// Returns the host's oldest reserved LUN, if it is due for reuse and every daemon would wait for the scan.

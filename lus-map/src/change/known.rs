@@ -16,9 +16,9 @@ use crate::model::lun_quarantine::LunQuarantine;
 /// [`Refusal::TooOld`].
 pub fn release(map: &LusMap, origin: &Origin, logins: &Logins) -> Result<Change, Refusal> {
     let mut draft = Draft::new(map, origin);
-    let free = map
-        .all_quarantined_luns()
-        .filter(|mapping| map.quarantine_status(mapping, logins) == LunQuarantine::Free);
+    let free = map.all_quarantined_luns().filter(|mapping| {
+        !mapping.is_held() && map.quarantine_status(mapping, logins) == LunQuarantine::Free
+    });
     free.take(CHANGES_MAX).for_each(|mapping| draft.purge_lun(mapping.key()));
     let what = numbers(draft.len());
     draft.finish(format!("lun release of {what}"), format!("released {what} that no host has cached"))

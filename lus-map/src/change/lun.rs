@@ -173,7 +173,7 @@ pub(super) fn choose(
         .quarantined_luns(target)
         .filter(|mapping| meets(mapping))
         .map(|mapping| (mapping, map.quarantine_status(mapping, logins)))
-        .filter(|(_, known)| *known != LunQuarantine::Free)
+        .filter(|(mapping, known)| mapping.is_held() || *known != LunQuarantine::Free)
         .collect();
     let Some(lun) = lun else {
         let of_groups = group_luns(groups).map(|(_, group_lun)| group_lun.lun);
@@ -197,7 +197,9 @@ pub(super) fn choose(
         let (target, holder, group) = (target.clone(), holder.name(), Some(group.name.clone()));
         return Err(Refusal::LunTaken { target, lun, holder, host: None, group });
     }
-    let other = known.iter().find(|(mapping, _)| mapping.lun == lun && mapping.lu != lu);
+    let other = known
+        .iter()
+        .find(|(mapping, known)| mapping.lun == lun && mapping.lu != lu && *known != LunQuarantine::Free);
     match other.filter(|_| !deleted) {
         Some((mapping, known)) => Err(lun_known(mapping, known)),
         None => Ok(lun),

@@ -5,6 +5,8 @@
 
 use std::collections::BTreeSet;
 
+use uuid::Uuid;
+
 use super::{Change, Draft, Refusal};
 use crate::command;
 use crate::increment::{CHANGES_MAX, ORIGIN_TEXT_BYTES_MAX, Origin};
@@ -13,40 +15,82 @@ use crate::map::LusMap;
 use crate::model::key::LunKey;
 use crate::model::lun_quarantine::LunQuarantine;
 use crate::model::{HostGroup, LunMapping};
+use crate::value::id::{GroupName, LuId};
 
 /// Whether a logged-in host may still have the LUN of `mapping` cached. `mapping` is a live or unmapped (quarantined)
 /// entry of `before`, the map that the restore replaces.
 fn is_known(before: &LusMap, mapping: &LunMapping, logins: &Logins) -> bool {
     if mapping.gone.is_some() {
-        return matches!(before.quarantine_status(mapping, logins), LunQuarantine::Hosts(_));
+        return mapping.is_held()
+            || matches!(before.quarantine_status(mapping, logins), LunQuarantine::Hosts(_));
     }
     let sees = |name: &str| name.is_empty() || mapping.host.as_ref().is_none_or(|host| host.as_str() == name);
     logins.for_target(&mapping.target).any(|login| login.since <= before.epoch() && sees(&login.initiator))
 }
 
-/// The LUN mappings in `map` that have the same number as `old` and are visible to at least one of the same hosts.
-fn overlapping<'a>(map: &'a LusMap, old: &'a LunMapping) -> impl Iterator<Item = &'a LunMapping> {
-    let of_number =
-        map.luns(&old.target).skip_while(|new| new.lun < old.lun).take_while(|new| new.lun == old.lun);
-    of_number.filter(|new| new.overlaps(old.host.as_ref()))
-}
-
 /// Returns the LUN mappings in the restored `map` whose number a host still associates with a different LU. If such a
 /// LUN belongs to a host group, the mappings of all its members are returned.
 pub fn conflicts<'a>(map: &'a LusMap, before: &LusMap, logins: &Logins) -> Vec<&'a LunMapping> {
-    let mut keys: BTreeSet<LunKey> = BTreeSet::new();
+    let mut found = BTreeSet::new();
     for old in
         before.all_luns().chain(before.all_quarantined_luns()).filter(|old| is_known(before, old, logins))
     {
         // Only a mapping for the same host can take over the scans of a reused LUN.
         let differs = |new: &&LunMapping| new.lu != old.lu || (old.scanned.is_some() && new.host != old.host);
-        for new in overlapping(map, old).filter(differs) {
-            let same_group =
-                |other: &&LunMapping| other.lun == new.lun && new.group.is_some() && other.group == new.group;
-            keys.extend(map.luns(&new.target).filter(same_group).map(LunMapping::key).chain([new.key()]));
-        }
+        found.extend(map.overlapping_luns(old).filter(differs).map(LunMapping::key));
     }
-    map.all_luns().filter(|mapping| keys.contains(&mapping.key())).collect()
+    with_group_members(map, map.all_luns().filter(|mapping| found.contains(&mapping.key())))
+}
+
+/// Returns `mappings` of `map`, and for each that belongs to a host group, the mappings of all its members.
+pub fn with_group_members<'a>(
+    map: &'a LusMap,
+    mappings: impl IntoIterator<Item = &'a LunMapping>,
+) -> Vec<&'a LunMapping> {
+    let found = BTreeSet::from_iter(mappings.into_iter().map(unit));
+    map.all_luns().filter(|mapping| found.contains(&unit(mapping))).collect()
+}
+
+/// The mappings that begin and end together have the same result.
+fn unit(mapping: &LunMapping) -> (LunKey, Option<&GroupName>) {
+    let host = mapping.host.clone().filter(|_| mapping.group.is_none());
+    (LunKey { host, ..mapping.key() }, mapping.group.as_ref())
+}
+
+/// Removes `mapping` from the restored `map`, and from its host group.
+fn purge(draft: &mut Draft<'_>, map: &LusMap, mapping: &LunMapping) {
+    draft.purge_lun(mapping.key());
+    if let Some(group) = mapping.group.as_ref().and_then(|name| map.group(&mapping.target, name)) {
+        let luns = group.luns.iter().filter(|it| it.lun != mapping.lun).copied().collect();
+        draft.put(&HostGroup { luns, ..group.clone() });
+    }
+}
+
+/// A mapping of a backup that a restore leaves out.
+#[derive(Debug, Clone)]
+pub struct Withheld {
+    /// The mapping.
+    pub key: LunKey,
+    /// True if the mapping has ended since the backup, and false if that is unknown.
+    pub has_ended: bool,
+}
+
+/// Replaces a mapping of the restored `map` with a [held](crate::Unmapped::held) number.
+pub(crate) fn withhold(map: &LusMap, origin: &Origin, withheld: &Withheld) -> Result<Change, Refusal> {
+    let mut draft = Draft::new(map, origin);
+    if let Some(mapping) = map.luns.get(&withheld.key) {
+        purge(&mut draft, map, mapping);
+        let mut held = mapping.to_held(map);
+        if let Some(gone) = &mut held.gone {
+            gone.since = map.epoch();
+            if withheld.has_ended {
+                // Hosts may have any disk under the number, so not even this one may return unchecked.
+                (held.lu, gone.was) = (LuId(Uuid::nil()), "an unknown disk".to_owned());
+            }
+        }
+        draft.put(&held);
+    }
+    draft.finish(String::new(), String::new())
 }
 
 /// The command that makes the mapping `lun` of `map` again.
@@ -93,13 +137,7 @@ pub fn protect_luns(
     if let Some(first) = conflicts.first() {
         let of_number = conflicts.iter().filter(|new| new.target == first.target && new.lun == first.lun);
         let of_number = Vec::from_iter(of_number.copied());
-        for new in &of_number {
-            draft.purge_lun(new.key());
-            if let Some(group) = new.group.as_ref().and_then(|name| map.group(&new.target, name)) {
-                let luns = group.luns.iter().filter(|it| it.lun != new.lun).copied().collect();
-                draft.put(&HostGroup { luns, ..group.clone() });
-            }
-        }
+        of_number.iter().for_each(|new| purge(&mut draft, map, new));
         let why = describe_conflicts(map, &of_number);
         return draft.finish(why.clone(), why);
     }
@@ -109,7 +147,7 @@ pub fn protect_luns(
         if draft.len() >= CHANGES_MAX - 1 {
             break;
         }
-        if let Some(new) = overlapping(map, old).find(|new| new.host.is_none() || new.host == old.host) {
+        if let Some(new) = map.overlapping_luns(old).find(|new| new.host.is_none() || new.host == old.host) {
             // Scans describe the host's devices, which a restore does not change.
             if new.scanned != old.scanned {
                 draft.put(&LunMapping { scanned: old.scanned.clone(), ..new.clone() });
@@ -123,6 +161,7 @@ pub fn protect_luns(
         if !is_reserved {
             if let Some(gone) = &mut known.gone {
                 gone.since = map.epoch();
+                gone.held |= map.luns.get(&old.key()).is_some_and(|entry| entry.is_held());
             }
             draft.put(&known);
         }

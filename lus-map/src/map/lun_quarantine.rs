@@ -13,9 +13,18 @@ impl LunMapping {
         if self.gone.is_some() {
             return Some(self.clone());
         }
+        map.daemons().next().map(|_| self.to_unmapped(map, false))
+    }
+
+    /// Returns the entry that replaces this mapping, and [holds](Unmapped::held) its number.
+    pub(crate) fn to_held(&self, map: &LusMap) -> Self {
+        self.to_unmapped(map, true)
+    }
+
+    fn to_unmapped(&self, map: &LusMap, held: bool) -> Self {
         let was = map.lu(&self.lu).map_or_else(|| self.lu.to_string(), |lu| short(lu.name().to_string()));
-        let gone = Some(Unmapped { was, since: map.epoch().next() });
-        map.daemons().next().map(|_| Self {
+        let gone = Some(Unmapped { was, since: map.epoch().next(), held });
+        Self {
             min_writer: QUARANTINE_WRITER,
             gone,
             read_only: false,
@@ -24,7 +33,7 @@ impl LunMapping {
             lu: if self.scanned.is_some() { LuId(uuid::Uuid::nil()) } else { self.lu },
             scanned: None,
             ..self.clone()
-        })
+        }
     }
 }
 
@@ -84,7 +93,7 @@ impl LusMap {
         let sees = |name: &str| name.is_empty() || host.is_none_or(|one| one.as_str() == name);
         let know = logins
             .for_target(&mapping.target)
-            .filter(|login| login.since < gone.since && sees(&login.initiator));
+            .filter(|login| (gone.held || login.since < gone.since) && sees(&login.initiator));
         let mut hosts: Vec<String> = know.map(|login| login.initiator.clone()).collect();
         hosts.dedup();
         if !hosts.is_empty() {

@@ -202,6 +202,7 @@ impl Entity for Meta {
             required_features: self.required_features.iter().cloned().collect(),
             leader_term: self.leader_term,
             raft_incarnation: self.raft_incarnation,
+            lost_before: self.lost_before.0,
             flags: self.flags.iter().cloned().collect(),
             pool_locations: self
                 .pool_locations
@@ -226,6 +227,7 @@ impl Entity for Meta {
             required_features: words(meta.required_features)?,
             leader_term: meta.leader_term,
             raft_incarnation: meta.raft_incarnation,
+            lost_before: Epoch(meta.lost_before),
             flags: words(meta.flags)?,
             pool_locations: pools.collect::<Result<_, String>>()?,
         })
@@ -421,6 +423,7 @@ impl Entity for LunMapping {
                 lu: self.lu.0.as_bytes().to_vec(),
                 name: gone.was.clone(),
                 since: gone.since.0,
+                held: gone.held,
             }),
         }
         .encode_to_vec()
@@ -448,7 +451,11 @@ impl Entity for LunMapping {
             created: Timestamp(mapping.created_us),
             read_only,
             group: group(&mapping.group)?,
-            gone: mapping.gone.map(|gone| Unmapped { was: gone.name, since: Epoch(gone.since) }),
+            gone: mapping.gone.map(|gone| Unmapped {
+                was: gone.name,
+                since: Epoch(gone.since),
+                held: gone.held,
+            }),
             // An address that is skipped only hides the LUN at that portal.
             scanned: mapping
                 .scanned

@@ -29,6 +29,10 @@ pub struct Unmapped {
     pub was: String,
     /// The epoch in which the LUN was unmapped.
     pub since: Epoch,
+    /// Whether the number stays reserved until a mapping names it, and every host that is logged in counts as having it
+    /// cached. Set if a restore has withheld the mapping, or if its image lacks [the note](crate::ended_luns) of its end.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub held: bool,
 }
 
 /// Whether an unmapped LUN number can be reused, or must stay reserved because hosts may still have it cached.
@@ -45,6 +49,11 @@ pub enum LunQuarantine {
 }
 
 impl LunMapping {
+    /// Whether this entry is a [held](Unmapped::held) number.
+    pub fn is_held(&self) -> bool {
+        self.gone.as_ref().is_some_and(|gone| gone.held)
+    }
+
     /// An LU ID that matches no LU. Read-only and unmapped LUNs store it in place of the real ID, so that older
     /// versions of LUS do not serve them. The value differs for each pair of LU and LUN.
     pub(crate) fn placeholder_lu_id(&self) -> Uuid {

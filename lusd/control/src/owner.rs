@@ -17,6 +17,7 @@ pub mod held_records;
 pub mod missing_caps;
 pub mod open_failures;
 mod pool_semaphore;
+pub mod reservation_note;
 pub mod reservations;
 
 use lusd_common::backoff::Backoff;

@@ -18,24 +18,22 @@ use tracing::{error, warn};
 use super::Running;
 use super::retry::StartupReporter;
 
-/// The pause between attempts. It is short, because a starting daemon registers as soon as the map can be written again,
-/// and the check must come first.
+/// The pause between attempts.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 /// How long these steps may delay the daemon's exit after a termination signal.
 const STOP_GRACE: Duration = Duration::from_secs(3);
 /// How long the control client may leave a request for the map unanswered before a new client is tried. It is short,
-/// because the other daemons wait only 10 s for this one's records.
+/// because the other daemons may already serve the restored map.
 const OWN_CLIENT_WAIT: Duration = Duration::from_secs(1);
 /// The timeout of each request of that new client.
 const NEW_CLIENT_TIMEOUT: Duration = Duration::from_secs(10);
 const WAITING: &str = "cannot unmap or reserve LUNs in the restored map (do not restart this daemon: it may have the last \
                        copy of the old map)";
-const UNCHECKED: &str = "this daemon has not checked the restored LUNs. Unless another one has, log out each host whose \
-                         LUNs have changed since the backup";
+const UNCHECKED: &str = "this daemon has not reserved the LUNs that are newer than the backup. Unless another one has, \
+                         give those disks their old numbers, or log their hosts out first";
 
 impl Running {
-    /// Protects the LUN numbers that hosts know, and fences the clients that the new map lacks. Returns whether this daemon
-    /// has checked the LUNs.
+    /// Protects the LUN numbers that hosts know, and fences the clients that the new map lacks.
     ///
     /// # Errors
     /// The output of `stop`, if it resolves before the check has ended.
@@ -43,13 +41,13 @@ impl Running {
         &self,
         connected: Vec<Login>,
         stop: impl Future<Output = anyhow::Error>,
-    ) -> anyhow::Result<bool> {
+    ) -> anyhow::Result<()> {
         let before = self.plane.map_watch().map();
         let records = self.plane.held_records();
         let survivor = Survivor { me: self.config.id.clone(), before: before.clone(), connected, records };
         let mut protect = pin!(self.protect_luns(&survivor));
-        let has_checked = tokio::select! {
-            has_checked = &mut protect => has_checked,
+        tokio::select! {
+            () = &mut protect => {}
             signal = stop => {
                 let fence = timeout(STOP_GRACE, self.fence_unlisted(&before));
                 if let (Err(_), _) = tokio::join!(timeout(STOP_GRACE, protect), fence) {
@@ -57,14 +55,12 @@ impl Running {
                 }
                 return Err(signal);
             }
-        };
+        }
         // Fence last, because another restore may have changed the list of clients during a long wait.
-        self.fence_unlisted(&before).await?;
-        // The daemon may have started with the empty map of `lus init`.
-        Ok(has_checked && before.targets().next().is_some())
+        self.fence_unlisted(&before).await
     }
 
-    async fn protect_luns(&self, survivor: &Survivor) -> bool {
+    async fn protect_luns(&self, survivor: &Survivor) {
         let health_checks = &self.service.block.health_checks;
         // These checks are about the old map, and some advise another restore.
         for code in [Code::MapLost, Code::MapRefused, Code::DaemonSecrets] {
@@ -73,14 +69,8 @@ impl Running {
         let mut reporter = StartupReporter::new(&self.config, health_checks.clone());
         loop {
             match self.try_to_protect(survivor).await.unwrap_or_else(Protection::Retry) {
-                Protection::Done => {
-                    reporter.clear();
-                    return true;
-                }
-                Protection::Abandoned(error) => {
-                    error!(error = format!("{error:#}"), "{UNCHECKED}");
-                    return false;
-                }
+                Protection::Done => return reporter.clear(),
+                Protection::Abandoned(error) => return error!(error = format!("{error:#}"), "{UNCHECKED}"),
                 Protection::Retry(error) => reporter.report(&error.context(WAITING), None).await,
             }
             sleep(RETRY_PAUSE).await;

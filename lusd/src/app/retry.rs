@@ -289,7 +289,7 @@ mod tests {
 
     #[test]
     fn first_start_retries_transient_errors_only_in_foreground_but_re_exec_even_persistent_ones() {
-        let earlier = RestartState { count: 1, up_from: Epoch(7), has_checked_luns: false };
+        let earlier = RestartState { count: 1, up_from: Epoch(7) };
         let waits = |foreground, earlier, error: &anyhow::Error| {
             RetryPolicy::of(foreground, earlier).should_retry(error, PERSISTENT_RETRY_MAX)
         };

@@ -380,11 +380,7 @@ impl Header for SimHeader {
     }
 
     fn set_note<'a>(&'a self, note: OwnerNote, value: &'a str) -> Boxed<'a, Result<(), Error>> {
-        let mut state = self.env.rados.state();
-        let notes = &mut state.images[self.image.lu].notes.0;
-        notes.retain(|(key, _)| *key != note);
-        notes.push((note, value.to_owned()));
-        Box::pin(std::future::ready(Ok(())))
+        Box::pin(self.env.query(self.image.set_note(note, value.to_owned())))
     }
 
     fn remove_note<'a>(&'a self, note: OwnerNote, value: &'a str) -> Boxed<'a, Result<(), Error>> {

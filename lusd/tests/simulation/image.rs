@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::time::Duration;
 
-use lusd_ceph::{Errno, OwnerNotes};
+use lusd_ceph::{Errno, OwnerNote, OwnerNotes};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
@@ -122,6 +122,17 @@ impl Image {
     ) -> Reply<T> {
         let me = self.locker();
         self.client.submit(header(self.lu), move |state| op(state, me)).await
+    }
+
+    pub(crate) async fn set_note(&self, note: OwnerNote, value: String) -> Reply<()> {
+        let lu = self.lu;
+        self.with_lock(move |state, _| {
+            let notes = &mut state.images[lu].notes.0;
+            notes.retain(|(key, _)| *key != note);
+            notes.push((note, value));
+            Ok(())
+        })
+        .await
     }
 
     pub(crate) async fn list_lockers(&self) -> Reply<Option<Locker>> {

@@ -198,10 +198,13 @@ fn keep_epoch(object: &str, write: &mut Write) {
     write.set_xattrs.push((LU_EPOCH_XATTR, before));
 }
 
-/// Removes the reservations from a record write that releases the LU.
+/// Removes the reservations from a record write that releases the LU. The generation stays, or the next owner would take
+/// the record for a lost one, and use the image's note.
 fn drop_reservations(object: &str, write: &mut Write) {
     if let Some(record) = record_in(object, write).filter(|record| record.state == LuState::Released) {
-        write.data = Some(LuRecord { reservations: Default::default(), ..record }.encode().into());
+        let generation = record.reservations.generation;
+        let reservations = lus_map::record::Reservations { generation, ..Default::default() };
+        write.data = Some(LuRecord { reservations, ..record }.encode().into());
     }
 }
 

@@ -5,6 +5,7 @@ pub(crate) mod commit;
 pub(crate) mod daemon_reports;
 pub(crate) mod daemons;
 pub(crate) mod dropped;
+pub(crate) mod ended_luns;
 pub(crate) mod facts;
 pub(crate) mod image;
 pub(crate) mod mirror;

@@ -34,7 +34,7 @@ mod progress;
 mod release;
 mod rename;
 mod renames;
-mod reservation;
+pub(crate) mod reservation;
 mod resize;
 mod resync;
 mod rm;

@@ -13,7 +13,7 @@ use uuid::Uuid;
 
 use super::Backup;
 use crate::change::names::all_daemons_can_read;
-use crate::change::restore::protect_luns;
+use crate::change::restore::{Withheld, protect_luns, withhold};
 use crate::change::{Change, Refusal, upgrade};
 use crate::increment::{Increment, Origin};
 use crate::logins::Logins;
@@ -77,6 +77,15 @@ impl Backup {
         self.map.fsid() == fsid
     }
 
+    /// Whether the destination's map is a later version of the backup's. It is not if it is lost, was created in place of a lost
+    /// one, or was rolled back.
+    pub fn is_continued_by(&self, destination: &RestoreDestination<'_>) -> bool {
+        destination.map.is_some_and(|map| {
+            let is_related = map.meta().created == self.map.meta().created || map.epoch().0 >= EPOCHS_SKIPPED;
+            is_related && map.epoch() >= self.map.epoch().max(destination.epoch)
+        })
+    }
+
     /// Returns the map that replaces the current one, and the map change (increment) that records the restore.
     ///
     /// On the original cluster, the daemons and their RADOS clients stay in the map, so that no client that needs
@@ -115,6 +124,11 @@ impl Backup {
             // A new creation time lets watchers of the old map detect that it was replaced.
             created: origin.when,
             leader_term: term.saturating_add(TERMS_SKIPPED),
+            lost_before: match destination.map {
+                _ if !same => Epoch(0),
+                Some(map) if self.is_continued_by(destination) => map.meta().lost_before,
+                _ => epoch,
+            },
             ..old.clone()
         };
         // An upgrade is the state of this cluster's daemons, and no configuration.
@@ -266,12 +280,29 @@ impl LusMap {
         logins: &Logins,
         origin: &Origin,
     ) -> Result<Self, Refusal> {
-        while let Change::Make { increment, .. } = protect_luns(&self, origin, before, logins)? {
-            for change in increment.changes {
-                self.set(&change.key, change.new.as_deref()).expect("what an intent writes can be read");
-            }
+        while self.amend(protect_luns(&self, origin, before, logins)?) {}
+        Ok(self)
+    }
+
+    /// Replaces mappings of this restored map with held numbers, before it is stored. `luns` must have all members of a host
+    /// group, or none.
+    ///
+    /// # Errors
+    /// [`Refusal::TooOld`].
+    pub fn without_luns(mut self, luns: &[Withheld], origin: &Origin) -> Result<Self, Refusal> {
+        for lun in luns {
+            self.amend(withhold(&self, origin, lun)?);
         }
         Ok(self)
+    }
+
+    /// Applies `change` without a new epoch. Returns whether it has changed anything.
+    fn amend(&mut self, change: Change) -> bool {
+        let Change::Make { increment, .. } = change else { return false };
+        for change in increment.changes {
+            self.set(&change.key, change.new.as_deref()).expect("what an intent writes can be read");
+        }
+        true
     }
 }
 

@@ -1,7 +1,7 @@
 //! Tests that restoring the map never puts a different disk at a LUN that a host knows.
 
 use lus_map::backup::{Backup, RestoreDestination};
-use lus_map::change::restore::{conflicts, protect_luns};
+use lus_map::change::restore::{Withheld, conflicts, protect_luns};
 use proptest::sample::Index;
 use proptest::test_runner::RngSeed;
 
@@ -110,6 +110,23 @@ fn restore_drops_a_host_groups_lun_for_all_members_and_only_them_if_one_saw_anot
     site.restore(&backup, false);
     assert_eq!([0, 1, 2].map(|host| site.luns(1, host).join(",")), ["", "", "0 null:n3"]);
     assert!(site.map().group(&target_name(1), &group_name(0)).unwrap().luns.is_empty());
+}
+
+#[test]
+fn withheld_lun_is_never_released_and_is_refused_while_any_host_is_logged_in() {
+    let mut site = Site::new();
+    site.play(&[map(0, 0, Some(0), None)]);
+    let withheld = Withheld { key: site.map().all_luns().next().unwrap().key(), has_ended: true };
+    let origin = Origin::new(Uuid::from_u128(99), Timestamp(99), "test");
+    let without = site.map().clone().without_luns(&[withheld], &origin).unwrap();
+    *site.maps.last_mut().unwrap() = without;
+    site.play(&RELEASE);
+    site.play(&[map(0, 1, None, None)]);
+    site.play(&login(0, 0));
+    site.play(&[map(0, 0, Some(0), None)]);
+    assert_eq!(site.luns(0, 0), ["1 null:n1"]);
+    site.play(&[Act::Logout { host: 0, target: 0, daemon: 0 }, map(0, 0, Some(0), None)]);
+    assert_eq!(site.luns(0, 0), ["0 null:n0", "1 null:n1"]);
 }
 
 proptest! {

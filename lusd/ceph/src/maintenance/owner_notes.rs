@@ -9,6 +9,8 @@ use crate::{Errno, Image, Pool, ReadOp, Result, WriteOp};
 pub enum OwnerNote {
     /// The ID of the LU as which the image is in service. A release removes it.
     ServedAs,
+    /// A copy of the LU's persistent reservations.
+    Reservations,
     /// The client outside LUS that was last asked for the lock, until an owner has checked what that client has left.
     Asked,
     /// Present from the moment when the owner of a clone has lost its watch, until the next owner has checked the object map.
@@ -21,8 +23,9 @@ pub enum OwnerNote {
     FlattenRequester,
 }
 
-const KEYS: [(OwnerNote, &str); 6] = [
+const KEYS: [(OwnerNote, &str); 7] = [
     (OwnerNote::ServedAs, "lus_served_as"),
+    (OwnerNote::Reservations, "lus_reservations"),
     (OwnerNote::Asked, "lus_asked"),
     (OwnerNote::UnwatchedClone, "lus_unwatched_clone"),
     (OwnerNote::RepairingMap, "lus_repairing_map"),

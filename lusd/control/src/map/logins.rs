@@ -185,7 +185,7 @@ impl LoginRecorder {
     /// Returns whether this daemon is the leader, and some numbers of unmapped LUNs are still blocked from reuse
     /// (quarantined).
     fn should_release(&self) -> bool {
-        self.leads.borrow().is_some() && self.maps.borrow().all_quarantined_luns().next().is_some()
+        self.leads.borrow().is_some() && self.maps.borrow().all_quarantined_luns().any(|it| !it.is_held())
     }
 
     async fn work(&mut self, epoch: Epoch, complete_from: Instant) -> Result<(), StoreError> {

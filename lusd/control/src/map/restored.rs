@@ -1,21 +1,21 @@
-//! Protects the hosts after the LUS map was replaced. Before it restarts, a daemon keeps a LUN number that a host
-//! has cached from pointing to a different disk, stores the reservations that the pool has lost, and fences the daemons'
-//! RADOS clients that the new map lacks. The steps are the same whatever was lost.
+//! A daemon's last steps with a map that was replaced. Before it restarts, it reserves the LUN numbers that hosts have cached,
+//! stores the LU records that the pool has lost, and fences the daemons' RADOS clients that the new map lacks. The steps are
+//! the same whatever was lost.
 //!
-//! `lus map restore` takes care of both if it can read the old map. If the old map was lost, only the running daemons
-//! still have a copy. So a daemon that starts without one first waits for them.
+//! No starting daemon waits for these steps: the images have the reservations and the [ended mappings](lus_map::ended_luns). The old map
+//! adds the LUNs that are newer than the backup, and the changes that version 1.0.0-rc.1 has made without a note.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::anyhow;
-use lus_map::backup::EPOCHS_SKIPPED;
 use lus_map::change::restore::{conflicts, protect_luns};
+use lus_map::upgrade::{NOTES_SINCE, is_older};
 use lus_map::{ClientAddr, DaemonId, Login, Logins, Lu, LuRecord, LusMap};
 use lus_map_store::{LoginStore, MapStore, RecordStore, StoreError};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
-use tracing::{error, info, warn};
+use tracing::{error, warn};
 
 use crate::rados::fencer::Fencer;
 
@@ -23,11 +23,8 @@ use crate::rados::fencer::Fencer;
 const TIMEOUT: Duration = Duration::from_secs(20);
 /// The timeout for the login record and each LU record, whose placement group can be down while that of the map is not.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(4);
-/// The number of polls for a running daemon, which take 15 s in all. Such a daemon reads the map at least every 10 s.
-/// Polls are counted instead of time, so that a RADOS outage does not use up the wait.
-const SURVIVOR_POLLS: u32 = 60;
-const SURVIVOR_POLL: Duration = Duration::from_millis(250);
-/// How long a daemon waits for the others to store their lost records. They read the map at least this often.
+const RECORD_POLL: Duration = Duration::from_millis(250);
+/// How long a daemon waits for older ones to store their lost records. They read the map at least this often.
 const OTHER_RECORDS_TIMEOUT: Duration = Duration::from_secs(10);
 const NO_ANSWER: &str = "RADOS does not answer";
 
@@ -35,31 +32,6 @@ const NO_ANSWER: &str = "RADOS does not answer";
 /// the daemon's last run, so the two cannot be compared.
 pub fn has_old_instance(map: &LusMap, id: &DaemonId) -> bool {
     map.daemon(id).is_some_and(|daemon| map.was_restored_after(daemon))
-}
-
-/// Whether `map` was restored, and no daemon has registered since. The map cannot tell whether any daemon is running,
-/// because one may have started after the backup.
-fn is_newly_restored(map: &LusMap) -> bool {
-    map.epoch().0 >= EPOCHS_SKIPPED && map.leader().is_none() && !map.has_run_daemon()
-}
-
-/// Waits for a running daemon to [check](Survivor::protect) a restored map and register. Returns the latest map.
-///
-/// # Errors
-/// If the map cannot be read.
-pub async fn await_survivor(store: &MapStore, mut map: Arc<LusMap>) -> Result<Arc<LusMap>, StoreError> {
-    if is_newly_restored(&map) {
-        let seconds = (SURVIVOR_POLL * SURVIVOR_POLLS).as_secs();
-        info!("the map was restored: waiting up to {seconds} s for a running daemon to check its LUNs");
-    }
-    for _ in 0..SURVIVOR_POLLS {
-        if !is_newly_restored(&map) {
-            break;
-        }
-        sleep(SURVIVOR_POLL).await;
-        map = store.latest().await?;
-    }
-    Ok(map)
 }
 
 /// [Marks](LoginStore::mark) the login record for a starting daemon. A failure does not stop the daemon: without the mark,
@@ -163,36 +135,38 @@ impl Survivor {
             let (records, name) = (RecordStore::new(store.objects()), self.before.lu_name(&known.lu));
             writes.spawn(async move {
                 let error = match timeout(RECORD_TIMEOUT, records.read_or_reinstate(&known)).await {
-                    Ok(Ok(found)) if found.reservations.is_untouched() => "another daemon has claimed it".to_owned(),
                     Ok(Ok(_)) => return,
                     Ok(Err(error)) => error.to_string(),
                     Err(_) => NO_ANSWER.to_owned(),
                 };
-                if !known.reservations.registrations.is_empty() {
-                    error!(lu = %name, %error, "the LU may have lost its reservations, so that a fenced host can write");
-                }
+                warn!(lu = %name, %error, "cannot store the LU record again; its next owner takes the reservations from the image");
             });
         }
         writes.join_all().await;
     }
 
-    /// Waits until the other daemons of the old map have stored their LUs' records too. This daemon could otherwise claim
+    /// Waits until the daemons that write no notes have stored their LUs' records too. This daemon could otherwise claim
     /// one of those LUs first, without its reservations.
     async fn await_other_records(&self, store: &MapStore) {
         let is_served_elsewhere = |lu: &&Lu| {
             let owner = self.before.placement(&lu.id).and_then(|at| self.before.daemon(&at.owner));
-            !lu.released && owner.is_some_and(|owner| owner.id != self.me && owner.state.is_up())
+            !lu.released
+                && owner.is_some_and(|owner| {
+                    owner.id != self.me && owner.state.is_up() && is_older(&owner.version, NOTES_SINCE)
+                })
         };
         let records = RecordStore::new(store.objects());
         let stored = async {
             for lu in self.before.lus().filter(is_served_elsewhere) {
                 while matches!(records.read(&lu.id).await, Ok(None)) {
-                    sleep(SURVIVOR_POLL).await;
+                    sleep(RECORD_POLL).await;
                 }
             }
         };
         if timeout(OTHER_RECORDS_TIMEOUT, stored).await.is_err() {
-            warn!("another daemon has not stored the lost records of its LUs, which lose their reservations");
+            warn!(
+                "an older daemon has not stored the lost records of its LUs, which may lose their reservations"
+            );
         }
     }
 }

@@ -6,19 +6,20 @@ use std::time::Duration;
 use lus_map::change::fence;
 use lus_map::liveness::limits::PING_TIMEOUT;
 use lus_map::operation::Operation;
-use lus_map::record::{HANDOVER_TIMEOUT, handover};
+use lus_map::record::{HANDOVER_TIMEOUT, Reservations, handover};
 use lus_map::{
     ClientAddr, Code, Epoch, Fenced, Handover, Holder, InstanceState, Lu, LuRecord, LuState, LusMap,
 };
 use lus_map_store::{RecordWrite, StoreError};
 use lusd_block::waiters::OwnerWaiters;
-use lusd_ceph::Errno;
+use lusd_ceph::{Errno, OwnerNote, OwnerNotes};
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tracing::{debug, info, warn};
 
 use super::inspect::Inspector;
 use super::pool_semaphore::Admission;
+use super::reservation_note::ReservationNote;
 use super::steps::{Facts, LockHolder, LockerStatus, MapCheck, Obstacle, Step};
 use super::{DesiredState, Shared, close, holder, image_of, is_unwanted, pool_of, until_not_wanted};
 use crate::rados::clients::{ClientError, ClientWatch, DataClient};
@@ -72,6 +73,8 @@ pub(super) struct Held {
     pub(super) header: Option<Arc<dyn Header>>,
     /// Detects when the image has to be reopened, for example because its chain of parents has changed.
     pub(super) inspector: Option<Inspector>,
+    /// The copy of the reservations in the image's header. `None` for a `ram:` or `null:` LU.
+    pub(super) reservation_note: Option<ReservationNote>,
 }
 
 /// The reason why an attempt failed to acquire the LU.
@@ -89,6 +92,9 @@ pub(super) enum AcquireError {
     /// Opening the image hangs librbd. The string is the text for the health check.
     #[error("{0}")]
     Quarantined(String),
+    /// The LU's record is lost, and the copy of its reservations cannot be decoded.
+    #[error("its reservations are lost ({why}); keep fenced hosts away, and run: {remedy}")]
+    DamagedNote { why: String, remedy: String },
     /// The image's chain of parents changed while it was being opened.
     #[error("its chain of parents has changed, or cannot be read")]
     Stale,
@@ -207,6 +213,7 @@ struct Attempt<'a> {
     admission: Admission,
     waiters: &'a OwnerWaiters,
     begun: Instant,
+    reservation_note: Option<ReservationNote>,
     /// A takeover fences every running `lus lu flatten` of the LU, to make it restart. True if there is only one, and
     /// it was already fenced because it held the exclusive lock.
     has_fenced_flatten: bool,
@@ -246,6 +253,7 @@ pub(super) async fn run(
         admission,
         waiters,
         begun,
+        reservation_note: None,
         has_fenced_flatten: false,
     };
     if let Some(Opened { image, facts }) = early {
@@ -326,7 +334,14 @@ impl Attempt<'_> {
     fn held(self) -> Result<Held, AcquireError> {
         let record = self.facts.record.flatten().ok_or(AcquireError::Endless)?;
         let header = self.image.as_ref().map(|image| image.header());
-        Ok(Held { record, holder: self.facts.me, image: self.image, header, inspector: None })
+        Ok(Held {
+            record,
+            holder: self.facts.me,
+            image: self.image,
+            header,
+            inspector: None,
+            reservation_note: self.reservation_note,
+        })
     }
 
     async fn take(&mut self, step: Step) -> Result<(), AcquireError> {
@@ -369,7 +384,7 @@ impl Attempt<'_> {
     }
 
     /// Creates the LU's record. If another daemon has the image's lock, the pool has lost the record, and that daemon gets
-    /// time to store it again with the reservations.
+    /// time to store it again. Only the persistent reservations have a copy in the image.
     async fn create_record(&mut self) -> Result<(), AcquireError> {
         let shared = self.shared;
         // An error shows again when the image is opened.
@@ -381,7 +396,7 @@ impl Attempt<'_> {
             let end = Instant::now() + HANDOVER_TIMEOUT;
             while shared.records.read(&self.lu.id).await?.is_none() {
                 if Instant::now() >= end || !is_daemon_up(&shared.maps.borrow(), holder) {
-                    warn!(%holder, "the LU record is lost, with any reservations");
+                    warn!(%holder, "the LU record is lost");
                     break;
                 }
                 tokio::time::sleep(SERVING_POLL).await;
@@ -460,8 +475,38 @@ impl Attempt<'_> {
             return Ok(());
         }
         self.note_service(&notes).await?;
-        self.facts.confirmed = true;
+        self.facts.confirmed = self.reconcile_reservations(&notes).await?;
         Ok(())
+    }
+
+    /// Gives a new record the reservations of the image's note, or else the note those of the record. Returns false if the
+    /// record has changed.
+    async fn reconcile_reservations(&mut self, notes: &OwnerNotes) -> Result<bool, AcquireError> {
+        let record = self.record()?.clone();
+        let noted = Reservations::from_note(self.lu.id, notes.get(OwnerNote::Reservations));
+        if record.reservations.is_untouched() {
+            let noted = noted.clone().map_err(|error| AcquireError::DamagedNote {
+                why: error.to_string(),
+                remedy: lus_map::command!("lus lu unreserve {} --yes-i-really-mean-it", self.lu.name()),
+            })?;
+            if !noted.is_untouched() {
+                warn!(
+                    registrations = noted.registrations.len(),
+                    "the LU record was lost; taking the reservations from the image"
+                );
+                self.write(record.reserve(&self.facts.me, noted).map_err(Obstacle::Record)?).await?;
+                return Ok(false);
+            }
+        }
+        let mut note = ReservationNote::new(self.image()?.header(), self.lu.id, noted.ok());
+        match note.update(&record.reservations).await {
+            Err(error) if error.is_fenced() => return Err(error.into()),
+            // The owner repeats it, and hosts need not wait for that.
+            Err(error) => warn!(%error, "cannot store the reservations in the image's header"),
+            Ok(()) => {}
+        }
+        self.reservation_note = Some(note);
+        Ok(true)
     }
 
     /// Fences each running `lus lu flatten` of the LU, which makes the command restart. Otherwise librbd would resend

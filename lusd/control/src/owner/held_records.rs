@@ -1,5 +1,5 @@
-//! The daemon's copies of its LUs' records. A backup lacks reservations, so after a loss of the map's pool only these
-//! copies keep a fenced host away from its disk.
+//! The daemon's copies of its LUs' records, which it stores again after a loss of the map's pool. They have the state that
+//! the images lack, such as a RESERVE and the mode pages. A daemon of version 1.0.0-rc.1 reads only the record.
 
 use std::collections::BTreeMap;
 

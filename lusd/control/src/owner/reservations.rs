@@ -1,5 +1,5 @@
-//! Stores SCSI reservations in the LU's ownership record in RADOS, and converts between their stored and in-memory
-//! forms.
+//! Stores SCSI reservations in the LU's ownership record and in its image's header, and converts between their stored and
+//! in-memory forms.
 
 use std::time::Duration;
 
@@ -12,6 +12,8 @@ use lusd_scsi::{
     HandoverState, InitiatorPort, Nexus, Registration, ReservationType, Reservations, UnitAttention,
 };
 use tracing::{error, warn};
+
+use super::reservation_note::ReservationNote;
 
 /// Delay before retrying a write of the LU record whose outcome is unknown.
 const UNKNOWN_PAUSE: Duration = Duration::from_millis(500);
@@ -101,11 +103,18 @@ pub struct RecordReservationStore {
     pub holder: Holder,
     /// The reservations in effect on this daemon. If the LU record has different ones, another writer has changed it.
     pub known: kept::Reservations,
+    /// The copy in the image's header, if the LU has an image.
+    pub note: Option<ReservationNote>,
 }
 
 impl RecordReservationStore {
     async fn set(&mut self, next: &Reservations, barriers: kept::Barriers) -> StoreOutcome {
         let wanted = to_stored(next);
+        // The note comes first, because a failure after the record's write could not be reported as "nothing has changed".
+        match self.write_note(&wanted).await {
+            StoreOutcome::Done => {}
+            failed => return failed,
+        }
         let written = self
             .step(
                 |record, holder| {
@@ -114,10 +123,24 @@ impl RecordReservationStore {
                 |record| record.reservations == wanted,
             )
             .await;
-        if written == StoreOutcome::Done {
-            self.known = wanted;
+        match written {
+            StoreOutcome::Done => self.known = wanted,
+            StoreOutcome::NotDone | StoreOutcome::Other(_) => self.repair_note().await,
+            StoreOutcome::Lost => {}
         }
         written
+    }
+
+    async fn write_note(&mut self, reservations: &kept::Reservations) -> StoreOutcome {
+        let Some(note) = &mut self.note else { return StoreOutcome::Done };
+        let Err(error) = note.update(reservations).await else { return StoreOutcome::Done };
+        warn!(%error, "cannot store the reservations in the image's header");
+        if error.is_fenced() { StoreOutcome::Lost } else { StoreOutcome::NotDone }
+    }
+
+    /// Gives the image's header the reservations that are in effect, if it may have others.
+    pub async fn repair_note(&mut self) {
+        self.write_note(&self.known.clone()).await;
     }
 
     /// Applies `step` to the LU record by compare-and-set, unless another writer has changed the reservations. The

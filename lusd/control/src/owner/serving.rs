@@ -187,10 +187,10 @@ impl Task {
                     }
                 }
                 // Finish writing a reservation change to the LU record before the LU changes state.
-                record = changed(&mut changing) => {
+                stored = changed(&mut changing) => {
                     changing = None;
-                    self.shared.held_records.update(&record);
-                    held.record = record;
+                    self.shared.held_records.update(&stored.record);
+                    (held.record, held.reservation_note) = (stored.record, stored.note);
                 }
                 changed = self.wanted.changed(), if changing.is_none() && !is_releasing => {
                     let wanted = self.current();
@@ -290,7 +290,7 @@ impl Task {
     }
 
     /// Executes the reservation request `ask`. If `ask` is `None`, checks instead whether an administrator has changed
-    /// the reservations in the LU record. `must_read` forces that read. The future yields the updated LU record.
+    /// the reservations in the LU record. `must_read` forces that read. The future yields the updated store.
     fn update_reservations(
         &self,
         unit: &Arc<Unit>,
@@ -304,6 +304,7 @@ impl Task {
             record: held.record.clone(),
             holder: held.holder.clone(),
             known: to_stored(&unit.scsi.reservations()),
+            note: held.reservation_note.clone(),
         };
         Box::pin(async move {
             let work = async {
@@ -319,11 +320,12 @@ impl Task {
                         }
                         // On failure, the next periodic check retries.
                         let _ = keeper.sync(&unit).await;
+                        keeper.repair_note().await;
                     }
                 }
             };
             unit.pr_requests.run_with_expiry(&unit, work).await;
-            keeper.record
+            keeper
         })
     }
 
@@ -466,11 +468,11 @@ async fn lock_checked(check: &mut Option<LockCheck>) -> lusd_ceph::Result<bool> 
     }
 }
 
-/// A reservation change in progress. Yields the updated LU record.
-type ReservationUpdate = Pin<Box<dyn Future<Output = LuRecord> + Send>>;
+/// A reservation change in progress. Yields the updated LU record and note.
+type ReservationUpdate = Pin<Box<dyn Future<Output = RecordReservationStore> + Send>>;
 
 /// Waits for the pending reservation change. Never resolves if there is none.
-async fn changed(changing: &mut Option<ReservationUpdate>) -> LuRecord {
+async fn changed(changing: &mut Option<ReservationUpdate>) -> RecordReservationStore {
     match changing {
         Some(changing) => changing.await,
         None => std::future::pending().await,

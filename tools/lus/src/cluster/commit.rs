@@ -1,27 +1,28 @@
 //! Commits one change of the map, and keeps track of the restrictions that it removes or ends.
 //!
 //! ```text
-//!   compare the access ─► for the REST API: reinstate, or refuse ─► remember removals ─► commit ─► forget returns
+//!   compare the access ─► for the REST API: reinstate, or refuse ─► remember removals ─► note ended LUNs ─► commit ─► forget returns
 //! ```
 //!
 //! The remembered restrictions are read after the map, and written before it. A change that commits has therefore seen
 //! those of all earlier changes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
 use lus_map::access::{Access, Ended, REMEMBERED_MAX, Remembered, Restriction, ended, reinstate};
+use lus_map::ended_luns::NoteChanges;
 use lus_map::{
-    Change, Chap, Increment, Key, LusMap, Origin, PLACEHOLDER_IQN, Refusal, Secrets, SecretsChangeError,
-    Subject,
+    Change, Chap, Increment, Key, LuId, LunMapping, LusMap, Origin, PLACEHOLDER_IQN, Refusal, Secrets,
+    SecretsChangeError, Subject,
 };
 use lus_map_store::{Commit, StoreError, Updated};
 use lusd_ceph::Errno;
 
 use super::session::Session;
 use super::stored_chap::uses_stored_chap;
-use super::{dropped, protection};
+use super::{dropped, ended_luns, protection};
 use crate::access::auth;
 use crate::cli::error::{Failure, Result};
 use crate::cli::output::{count, first_few, print_stderr};
@@ -60,6 +61,7 @@ pub(super) async fn commit(
     on_end: OnEnd,
     intent: impl Fn(&LusMap, &Origin) -> std::result::Result<Change, Refusal>,
 ) -> Result<(Arc<LusMap>, Updated)> {
+    let mut unnoted = HashMap::new();
     for attempt in 0..ATTEMPTS {
         let map = session.store().latest().await?;
         let updated = match intent(&map, &session.store().origin())? {
@@ -67,7 +69,7 @@ pub(super) async fn commit(
             Change::Make { increment, message } => {
                 let attempt =
                     Attempt { session, before: &map, increment, notes: vec![message], warnings: Vec::new() };
-                Box::pin(attempt.run(on_end)).await?
+                Box::pin(attempt.run(on_end, &mut unnoted)).await?
             }
         };
         match updated {
@@ -92,8 +94,8 @@ impl Attempt<'_> {
         Ok(self.before.apply(&self.increment).map_err(StoreError::from)?)
     }
 
-    /// Returns `None` if another writer came first.
-    async fn run(mut self, on_end: OnEnd) -> Result<Option<Updated>> {
+    /// Returns `None` if another writer came first. `unnoted` has the disks whose images have failed in earlier attempts.
+    async fn run(mut self, on_end: OnEnd, unnoted: &mut HashMap<LuId, Failure>) -> Result<Option<Updated>> {
         let store = self.session.store();
         let (secrets, stored) = self.read(on_end).await?;
         let mut remembered = stored.clone().unwrap_or_default();
@@ -140,9 +142,12 @@ impl Attempt<'_> {
             }
         }
         self.notes.extend(dropped::store_or_log(self.session, &notices).await);
+        let luns = NoteChanges::between(self.before, &after);
+        self.note_ended_luns(&after, &luns.ended, unnoted).await?;
         let Commit::Committed(done) = store.commit(self.before, &self.increment).await? else {
             return Ok(None);
         };
+        ended_luns::remove(self.session, &after, &luns.begun).await;
         let mut left = remembered.clone();
         self.warnings
             .extend(left.drop_returns(&old, &new, remembered.version).iter().map(protection::inherited));
@@ -158,6 +163,43 @@ impl Attempt<'_> {
             self.notes.append(&mut self.warnings);
         }
         Ok(Some(Updated { map: done.map, message: self.notes.join("; "), notified: Some(done.notified) }))
+    }
+
+    /// Notes in their images that the mappings `ended` end. Holds the numbers of those whose images fail, because access must
+    /// be revocable while a pool hangs. Such an image is not tried again, or a busy map would keep the change from committing.
+    ///
+    /// # Errors
+    /// The change gives such a number to another disk.
+    async fn note_ended_luns(
+        &mut self,
+        after: &LusMap,
+        ended: &[LunMapping],
+        unnoted: &mut HashMap<LuId, Failure>,
+    ) -> Result<()> {
+        let untried = Vec::from_iter(ended.iter().filter(|it| !unnoted.contains_key(&it.lu)));
+        unnoted.extend(ended_luns::write(self.session, (self.before, after), untried).await);
+        let mut names = BTreeMap::new();
+        for (lun, failure) in ended.iter().filter_map(|lun| Some((lun, unnoted.get(&lun.lu)?))) {
+            let name = self.before.lu_name(&lun.lu);
+            if after.reuses_number_of(lun) {
+                let why = format!(
+                    "LUN {} cannot go to another disk yet, because the image of {name} cannot record that it has lost that \
+                     number: {}; use another number, or repeat the command later",
+                    lun.lun, failure.message
+                );
+                return Err(Failure::new(failure.errno, why));
+            }
+            self.increment.hold_number(self.before, lun);
+            names.insert(lun.lu, format!("{name} ({})", failure.message));
+        }
+        if !names.is_empty() {
+            self.warnings.push(format!(
+                "the end of a mapping could not be recorded in the image of {}, so its LUN stays reserved; take a new \
+                 backup, because an older one would bring the mapping back",
+                first_few(names.into_values())
+            ));
+        }
+        Ok(())
     }
 
     /// Reads what the comparison needs besides the map. No damaged object keeps `lus` from revoking access.

@@ -14,6 +14,7 @@ mod mirror_ids;
 mod other_images;
 mod promote;
 mod secrets;
+mod withheld;
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -21,7 +22,8 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand};
 use lus_map::backup::{Backup, RestoreDestination};
 use lus_map::change::restore::conflicts;
-use lus_map::{Epoch, Lu, LusMap, SnapshotScope};
+use lus_map::ended_luns::NoteChanges;
+use lus_map::{Epoch, Logins, Lu, LusMap, SnapshotScope};
 use lus_map_store::StoreError;
 use lusd_ceph::Errno;
 use uuid::Uuid;
@@ -36,8 +38,8 @@ use crate::cli::error::{Failure, Result};
 use crate::cli::options::reject_dash;
 use crate::cli::output::{Reply, count, first_few, print_stderr};
 use crate::cluster::daemon_reports;
-use crate::cluster::protection;
 use crate::cluster::session::{Session, waiting};
+use crate::cluster::{ended_luns, protection};
 
 const BACKUP_EXAMPLES: &str = "\
 Examples:
@@ -61,7 +63,7 @@ If the map is lost, only the stored keys show such changes.
 If FILE.secrets is missing, hosts whose secrets the cluster no longer has are locked out until they get new ones.
 
 A LUN is left unmapped if a logged-in host has seen a different disk under that number. The command prints how to map it after the host has logged \
-out. If the map is lost, only running daemons can make that check, so leave them running. The restore is refused while an operation (see lus lu op ls) is running on a disk that is not in the backup.
+out. If the map is lost, that goes for each LUN that was unmapped since the backup, or whose image cannot be read. The restore is refused while an operation (see lus lu op ls) is running on a disk that is not in the backup.
 
 On another cluster, nothing is served until you run lus map enable. A host that saw the disks \
 of both clusters would treat them as two paths to one disk and corrupt their data.";
@@ -248,9 +250,15 @@ impl RestoreArgs {
             mirror_ids::store(session, &map, backup.mirror_ids()).await?;
             resolve_images(session, &map).await?.missing
         };
-        let (map, mut kept) = match there.map {
-            Some(before) => unmap_conflicting_luns(session, map, before, backup.map()).await?,
-            None => (map, Vec::new()),
+        let (map, mut kept) = if map.meta().lost_before > backup.map().epoch() && map.meta().is_enabled() {
+            let current = there.map.filter(|_| backup.is_continued_by(&there));
+            withheld::withhold(session, map, backup.map(), current).await?
+        } else {
+            (map, Vec::new())
+        };
+        let map = match there.map {
+            Some(before) => unmap_conflicting_luns(session, map, before, backup.map(), &mut kept).await?,
+            None => map,
         };
         let (epoch, said) = (map.epoch(), summary(&map));
         warnings.extend(crate::access::host::registrations::changed_by_restore(there.map, &map));
@@ -264,11 +272,21 @@ impl RestoreArgs {
         {
             warnings.push(format!("lus events may lack the last changes before the restore: {error}"));
         }
+        let luns = there.map.map(|before| NoteChanges::between(before, &map)).unwrap_or_default();
+        if let Some(before) = there.map
+            && !ended_luns::write(session, (before, &map), &luns.ended).await.is_empty()
+        {
+            warnings.push(losses::UNNOTED.to_owned());
+        }
         let notified = store.replace(over, map.clone(), &increment).await?;
         // The leader archives it too, but the map could be lost or replaced before there is one.
         let _ = store.archive(&increment).await;
         // A daemon that misses the notify picks up the new map on its next poll.
-        let _ = tokio::join!(notified.finished(), session.confirm(epoch, &map, alive));
+        let _ = tokio::join!(
+            notified.finished(),
+            session.confirm(epoch, &map, alive),
+            ended_luns::remove(session, &map, &luns.begun)
+        );
         if was_lost {
             kept.extend(losses::await_checked_luns(session, &map, has_daemons).await);
         }
@@ -356,22 +374,29 @@ async fn last_daemon_start(session: &Session, backup: &LusMap) -> Epoch {
 
 /// Keeps a restore from swapping the disk behind a LUN that a host still uses. Unmaps a LUN of the restored `map` if a
 /// logged-in host may have seen a different LU at that LUN in the replaced map, `before`. Returns the resulting map,
-/// and messages on how it differs from the backup.
+/// and adds messages on how it differs from the backup to `notes`.
 async fn unmap_conflicting_luns(
     session: &Session,
     map: LusMap,
     before: &LusMap,
     backup: &LusMap,
-) -> Result<(LusMap, Vec<String>)> {
-    let logins = waiting("the login records", session.login_store().read_for_restore(before)).await?;
-    let conflicts = conflicts(&map, before, &logins);
-    let mut notes = Vec::from_iter(conflicts.into_iter().map(|lun| losses::unmapped_lun(&map, lun)));
+    notes: &mut Vec<String>,
+) -> Result<LusMap> {
+    // In a failback, the login record is from the day on which this site stopped. Its hosts have used the other site since, and
+    // must log out there before `lus map enable`.
+    let is_failback = backup.fsid() != map.fsid()
+        && session.store().probe_daemons().await.is_ok_and(|probe| probe.present.is_empty());
+    let logins = match is_failback {
+        true => Logins::default(),
+        false => waiting("the login records", session.login_store().read_for_restore(before)).await?,
+    };
+    notes.extend(conflicts(&map, before, &logins).into_iter().map(|lun| losses::unmapped_lun(&map, lun)));
     notes.sort();
     notes.dedup();
     let state = |lu: &Lu| (lu.backend.clone(), lu.released, lu.trashed.is_some());
     let changed = map.lus().filter(|lu| backup.lu(&lu.id).is_some_and(|old| state(old) != state(lu)));
     notes.extend(changed.map(|lu| format!("{} keeps the name and state that its image has now", lu.name())));
-    Ok((map.with_protected_luns(before, &logins, &session.store().origin())?, notes))
+    Ok(map.with_protected_luns(before, &logins, &session.store().origin())?)
 }
 
 /// The error for a restore that would overwrite a non-empty map. Lists the LUs and targets that would be lost.

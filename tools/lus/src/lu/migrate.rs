@@ -47,6 +47,7 @@ use super::{family, free_space, marks};
 use crate::cli::error::{Failure, Result};
 use crate::cli::output::{Reply, print_stderr};
 use crate::cli::signal::exit_on_signal;
+use crate::cluster::ended_luns;
 use crate::cluster::session::Session;
 use crate::cluster::{caps, daemons, image};
 use crate::daemons::init;
@@ -468,6 +469,7 @@ impl Step<'_> {
         let id = found.ok_or_else(|| failed(&self.to))?;
         // librbd also gives a clone's new image the parent's current metadata, such as the mark of a rollback.
         to.copy_image_metadata(&id, from, &disk.image_id).await?;
+        super::reservation::copy_note((from, &disk.image_id), (&to, &id)).await?;
         Ok(id)
     }
 
@@ -514,7 +516,8 @@ impl Step<'_> {
                 // A clone that somebody created with `rbd` during the migration still reads from the old image, so
                 // reopen the clones.
                 daemons::reopen_clones(self.session, &disk.image_id).await?;
-                if destination(&self.session.cluster, &found).await?.is_some() {
+                if let Some(old) = destination(&self.session.cluster, &found).await? {
+                    ended_luns::carry_over((&old, &migration.from_id), (pool, &disk.image_id)).await?;
                     // The image may have been renamed meanwhile.
                     let name = current_name(disk).await?;
                     pool.commit_migration(&name, progress("Removing the old image")).await?;

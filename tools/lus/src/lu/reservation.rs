@@ -1,15 +1,70 @@
 //! `lus lu unreserve`, and the reservation lines of `lus lu info`.
 
+use std::time::Duration;
+
 use lus_map::record::{ANY_ISID, Registration, Reservations};
 use lus_map::{Backend, Lu, LuName, LuRecord};
 use lus_map_store::TransitionError;
-use lusd_ceph::{Errno, Image};
+use lusd_ceph::{Errno, Image, OwnerNote, Pool};
+use tokio::time::timeout;
 
 use super::disk::no_such_lu;
 use crate::cli::error::{Failure, Result};
 use crate::cli::output::{Reply, count};
 use crate::cluster::image;
 use crate::cluster::session::Session;
+
+/// How long the removal of a note may wait for its image, if the record has the reservations too.
+const NOTE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The copy of an LU's reservations in its image's header.
+pub(crate) struct Note {
+    pool: Pool,
+    image_id: String,
+    value: String,
+}
+
+impl Note {
+    /// Reads the note of an image. A missing image has none.
+    ///
+    /// # Errors
+    /// Any RADOS error.
+    pub(crate) async fn read(pool: Pool, image_id: &str) -> Result<Option<Self>> {
+        let notes = match pool.owner_notes(image_id).await {
+            Err(error) if error.is_not_found() => return Ok(None),
+            notes => notes?,
+        };
+        let value = notes.get(OwnerNote::Reservations).map(str::to_owned);
+        Ok(value.map(|value| Self { pool, image_id: image_id.to_owned(), value }))
+    }
+
+    async fn of_lu(session: &Session, lu: &Lu) -> Result<Option<Self>> {
+        let Backend::Rbd { image: spec, image_id } = &lu.backend else { return Ok(None) };
+        match image::pool_of(&session.cluster, lu, spec).await {
+            Err(failure) if failure.errno == Errno::ENOENT => Ok(None),
+            pool => Self::read(pool?, image_id).await,
+        }
+    }
+
+    /// Removes the note, unless an owner has replaced it since it was read.
+    ///
+    /// # Errors
+    /// Any RADOS error.
+    pub(crate) async fn remove(&self) -> Result<()> {
+        Ok(self.pool.remove_owner_note(&self.image_id, OwnerNote::Reservations, &self.value).await?)
+    }
+}
+
+/// Gives the image `to` the note of the image `from`. No daemon may serve either of them.
+///
+/// # Errors
+/// Any RADOS error.
+pub(super) async fn copy_note(from: (&Pool, &str), to: (&Pool, &str)) -> Result<()> {
+    if let Some(note) = Note::read(from.0.clone(), from.1).await? {
+        to.0.set_owner_note(to.1, OwnerNote::Reservations, &note.value).await?;
+    }
+    Ok(())
+}
 
 /// Whether a daemon that is up has the lock of the LU's image.
 async fn is_locked_by_daemon(session: &Session, lu: &Lu) -> bool {
@@ -39,18 +94,33 @@ pub(super) async fn unreserve(session: &Session, name: &LuName, really: bool) ->
         );
         return Err(Failure::new(Errno::EAGAIN, why));
     }
-    let Some(record) = record.filter(|record| !record.reservations.registrations.is_empty()) else {
-        return Ok(Reply::done(format!("logical unit {name} has no registrations")));
+    let recorded = record.map(|record| record.reservations).filter(|it| !it.is_untouched());
+    // The note is read before the record changes, so that its removal cannot hit a later one.
+    let note = match &recorded {
+        Some(_) => timeout(NOTE_TIMEOUT, Note::of_lu(session, lu)).await.ok().and_then(Result::ok).flatten(),
+        None => Note::of_lu(session, lu).await?,
+    };
+    let noted = || Reservations::from_note(lu.id, note.as_ref().map(|note| note.value.as_str()));
+    let reservations = match recorded.map_or_else(noted, Ok) {
+        Ok(found) if found.registrations.is_empty() => {
+            return Ok(Reply::done(format!("logical unit {name} has no registrations")));
+        }
+        // A damaged note keeps the disk from being served until it is cleared.
+        found => found.unwrap_or_default(),
     };
     if !really {
-        return Err(confirmation_required(name, &record.reservations));
+        return Err(confirmation_required(name, &reservations));
     }
     let cleared = session.records().transition(&lu.id, LuRecord::clear_reservations).await;
     cleared.map_err(|error| match error {
         TransitionError::Refused(refused) => Failure::new(Errno::EIO, refused.to_string()),
         TransitionError::Store(error) => error.into(),
     })?;
-    let gone = count(record.reservations.registrations.len(), "registration");
+    if let Some(note) = note {
+        // The owner, or the next one, also brings the note up to date.
+        let _ = timeout(NOTE_TIMEOUT, note.remove()).await;
+    }
+    let gone = count(reservations.registrations.len(), "registration");
     let reply = Reply::done(format!("{gone} of logical unit {name} taken away"));
     Ok(reply.note("the daemon that serves it notices within 10 s"))
 }

@@ -12,6 +12,7 @@ mod host_rename;
 mod if_exists;
 mod input;
 mod listings;
+mod lost_pool;
 mod names;
 mod nvme;
 mod object_size;

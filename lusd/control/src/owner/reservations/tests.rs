@@ -31,7 +31,7 @@ async fn new_store() -> (Memory, RecordReservationStore) {
     let holder = holder("a");
     let record = records.transition(&LU, |record| record.claim(&holder)).await.unwrap();
     let known = record.reservations.clone();
-    (memory, RecordReservationStore { records, record, holder, known })
+    (memory, RecordReservationStore { records, record, holder, known, note: None })
 }
 
 #[test]

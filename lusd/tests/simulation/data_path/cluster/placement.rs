@@ -103,6 +103,7 @@ impl Cluster {
             };
             self.lus[lu].is_updating.set(true);
             let mut store = RecordReservationStore {
+                note: None,
                 records: self.records.delayed(),
                 holder: record.state.holder().unwrap().clone(),
                 record,

@@ -122,7 +122,7 @@ impl<'a> Listing<'a> {
         entries
             .filter(|mapping| self.includes(mapping))
             .map(|mapping| QuarantinedLun { mapping, known: self.map.quarantine_status(mapping, logins) })
-            .filter(|reserved| reserved.known != LunQuarantine::Free)
+            .filter(|reserved| reserved.mapping.is_held() || reserved.known != LunQuarantine::Free)
             .collect()
     }
 
@@ -268,7 +268,7 @@ impl QuarantinedLun<'_> {
         let target = if shows_target { format!(" of target {}", self.mapping.target) } else { String::new() };
         format!(
             "LUN {lun}{target} is kept free{host}: it was {was}, and {} may still have that disk",
-            by.join(", ")
+            if by.is_empty() { "hosts".to_owned() } else { by.join(", ") }
         )
     }
 

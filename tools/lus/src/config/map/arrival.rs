@@ -14,13 +14,14 @@ use crate::cli::output::{count, first_few};
 use crate::cluster::image;
 use crate::cluster::session::Session;
 use crate::config::progress::Progress;
+use crate::lu::reservation::Note;
 
 /// The names of each disk's RBD snapshots.
 type Snapshots = HashMap<LuId, Vec<String>>;
 
 /// Clears old reservations, and gives the schedules the other site's snapshots. Returns notes for the administrator.
 pub(super) async fn prepare(session: &Session, map: &LusMap, images: &[FoundImage]) -> Result<Vec<String>> {
-    let mut notes = Vec::from_iter(clear_reservations(session, map).await?);
+    let mut notes = Vec::from_iter(clear_reservations(session, map, images).await?);
     let mut scopes = BTreeMap::<&SnapshotScope, Vec<&Schedule>>::new();
     map.schedules().for_each(|schedule| scopes.entry(&schedule.scope).or_default().push(schedule));
     let images: HashMap<LuId, &FoundImage> = images.iter().map(|found| (found.lu, found)).collect();
@@ -61,7 +62,17 @@ pub(super) async fn prepare(session: &Session, map: &LusMap, images: &[FoundImag
 }
 
 /// Clears the reservations from the time when this site last served the disks. The hosts have changed them since.
-async fn clear_reservations(session: &Session, map: &LusMap) -> Result<Option<String>> {
+async fn clear_reservations(
+    session: &Session,
+    map: &LusMap,
+    images: &[FoundImage],
+) -> Result<Option<String>> {
+    for found in images {
+        let pool = image::pool_by_id_or_name(&session.cluster, Some(found.pool_id), &found.image).await?;
+        if let Some(note) = Note::read(pool, &found.image_id).await? {
+            note.remove().await?;
+        }
+    }
     let mut cleared = Vec::new();
     for lu in session.store().recorded_lus().await?.iter().filter_map(|id| map.lu(id)) {
         if session.record(&lu.id).await?.is_none_or(|record| record.reservations.registrations.is_empty()) {

@@ -5,15 +5,15 @@ use std::time::Duration;
 
 use lus_map::change::restore::map_command;
 use lus_map::snapshot_set::SNAPSHOTS_OBJECT;
+use lus_map::upgrade::{NOTES_SINCE, is_older};
 use lus_map::{LunMapping, LusMap};
 use lus_map_store::Read;
 use tokio::time::{sleep, timeout};
 
-use crate::cli::output::{count, print_stderr};
+use crate::cli::output::print_stderr;
 use crate::cluster::session::Session;
 
-/// How long the command waits for the daemons' check of the LUNs. A daemon that lacks the old map registers only after 15 s,
-/// so one that registers within this time has made the check.
+/// How long the command waits for the daemons to restart, so that it can name the LUNs that they unmap.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(8);
 /// A placement group that is still down must not block the restore for the sake of a note.
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(20);
@@ -26,9 +26,14 @@ pub(super) const ON_ANOTHER_CLUSTER: [&str; 2] = [
     "a backup has no snapshot catalog, so the other cluster's group snapshots are ordinary snapshots of the single disks \
      here, and its holds are not listed. The restrictions that it has remembered since the backup are lost too",
 ];
-const UNCHECKED: &str = "no daemon has checked the restored LUNs yet. If none has kept running, a host can write to another \
-                         disk: before a daemon starts, log out each host whose LUNs have changed since the backup. A daemon \
-                         that has kept running unmaps those LUNs; once it serves again, list them with: lus events --kind config";
+/// The warning for a restore that has ended mappings without a note.
+pub(super) const UNNOTED: &str = "some images could not record that their mappings have ended; take a new backup, because \
+                                  an older one would bring those mappings back";
+const NEWER_LUNS: &str = "hosts may still know disks that were mapped after the backup; if you map such a disk again, give \
+                          it its old number with --lun, or log its hosts out first";
+const OLD_BACKUP: &str = "the backup is from a version that has kept no reservations and no ended mappings in the images. \
+                          Unless a daemon has kept running, log out each host whose LUNs that version has changed since \
+                          the backup, and keep fenced hosts away";
 
 /// Describes a LUN of `restored` that stays unmapped, with the command that maps it.
 pub(super) fn unmapped_lun(restored: &LusMap, lun: &LunMapping) -> String {
@@ -42,7 +47,9 @@ pub(super) fn unmapped_lun(restored: &LusMap, lun: &LunMapping) -> String {
 /// restored map, because they then create new records.
 pub(super) async fn lost_state(session: &Session, backup: &LusMap) -> Vec<String> {
     timeout(SURVEY_TIMEOUT, find_lost_state(session, backup)).await.unwrap_or_else(|_| {
-        vec!["a part of the pool does not answer, so reservations and snapshot holds may be lost; see doc/backup.md".to_owned()]
+        vec![
+            "a part of the pool does not answer, so snapshot holds may be lost; see doc/backup.md".to_owned(),
+        ]
     })
 }
 
@@ -51,19 +58,14 @@ async fn find_lost_state(session: &Session, backup: &LusMap) -> Vec<String> {
     for lu in backup.lus().filter(|lu| backup.placement(&lu.id).is_some()) {
         missing += usize::from(matches!(session.record(&lu.id).await, Ok(None)));
     }
-    let mut notes = Vec::new();
-    if missing > 0 {
-        notes.push(format!(
-            "the pool has lost the records of {}, and a backup has no reservations. They return only if the disk's owner has \
-             kept running; otherwise a fenced host can write again. Check each shared disk with lus lu info",
-            count(missing, "disk")
-        ));
-        if session.remembered().await.is_ok_and(|all| all.iter().next().is_none()) {
-            notes.push(
-                "the restrictions that were remembered since the backup are lost, if there were any"
-                    .to_owned(),
-            );
-        }
+    let mut notes = Vec::from_iter(backup.targets().next().map(|_| NEWER_LUNS.to_owned()));
+    if backup.daemons().any(|daemon| daemon.state.is_up() && is_older(&daemon.version, NOTES_SINCE)) {
+        notes.push(OLD_BACKUP.to_owned());
+    }
+    if missing > 0 && session.remembered().await.is_ok_and(|all| all.iter().next().is_none()) {
+        notes.push(
+            "the restrictions that were remembered since the backup are lost, if there were any".to_owned(),
+        );
     }
     let catalog =
         session.store().objects().read(SNAPSHOTS_OBJECT, Read { xattrs: true, ..Read::default() }).await;
@@ -86,13 +88,10 @@ pub(super) async fn await_checked_luns(
     restored: &LusMap,
     has_daemons: bool,
 ) -> Vec<String> {
-    if restored.all_luns().next().is_none() {
+    if restored.all_luns().next().is_none() || !has_daemons {
         return Vec::new();
     }
-    if !has_daemons {
-        return vec![UNCHECKED.to_owned()];
-    }
-    print_stderr(format_args!("waiting for the daemons to check the restored LUNs ..."));
+    print_stderr(format_args!("waiting for the daemons to restart ..."));
     let checked = async {
         loop {
             match session.store().latest().await {
@@ -101,7 +100,7 @@ pub(super) async fn await_checked_luns(
             }
         }
     };
-    let Ok(latest) = timeout(CHECK_TIMEOUT, checked).await else { return vec![UNCHECKED.to_owned()] };
+    let Ok(latest) = timeout(CHECK_TIMEOUT, checked).await else { return Vec::new() };
     // Daemons that had a deleted pool could not confirm the restore.
     let _ = session.confirm_everything().await;
     let kept: BTreeSet<_> = latest.all_luns().map(LunMapping::key).collect();

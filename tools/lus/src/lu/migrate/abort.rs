@@ -31,6 +31,7 @@ use super::{Destination, interrupted, lost, require_pause_support, with_resume_h
 use crate::cli::error::{Failure, Result};
 use crate::cli::output::Reply;
 use crate::cli::signal::exit_on_signal;
+use crate::cluster::ended_luns;
 use crate::cluster::session::Session;
 use crate::cluster::{daemons, image};
 use crate::lu::disk::Disk;
@@ -275,6 +276,7 @@ impl Step<'_> {
         to.close().await?;
         copied?;
         marks::drop_from_parent((&disk.pool, &disk.image_id), (&self.from, old_id)).await?;
+        crate::lu::reservation::copy_note((&disk.pool, &disk.image_id), (&self.from, old_id)).await?;
         Ok(self.from.copy_image_metadata(old_id, &disk.pool, &disk.image_id).await?)
     }
 
@@ -289,7 +291,10 @@ impl Step<'_> {
                 .await?;
         }
         match image::pool_by_id_or_name(&session.cluster, Some(new.pool_id), &self.migration.to).await {
-            Ok(pool) => remove(&pool, &new.image_id).await?,
+            Ok(pool) => {
+                ended_luns::carry_over((&pool, &new.image_id), (&self.from, &self.migration.from_id)).await?;
+                remove(&pool, &new.image_id).await?;
+            }
             Err(failure) if failure.errno == Errno::ENOENT => {}
             Err(failure) => return Err(failure),
         }

@@ -1,0 +1,204 @@
+//! Tests of the state that the images keep for a restore after the loss of the map's pool. No daemon runs.
+
+use lus_map::record::{Registration, Reservations};
+use lus_map::{Backend, MAP_OBJECT};
+use lusd_ceph::{OwnerNote, WriteOp};
+use serde_json::json;
+use tempfile::TempDir;
+
+use crate::support::{Fixture, IMAGES, rbd, unique};
+
+const TARGET: &str = "iqn.2026-11.io.lus:lost";
+const HOST: &str = "iqn.2026-11.com.example:host";
+const SURE: &str = "--yes-i-really-mean-it";
+
+struct Site {
+    f: Fixture,
+    dir: TempDir,
+    disks: Vec<String>,
+}
+
+impl Site {
+    fn new() -> Self {
+        let site = Self { f: Fixture::new(), dir: tempfile::tempdir().unwrap(), disks: Vec::new() };
+        site.run(&format!("target create {TARGET}"));
+        site
+    }
+
+    /// Runs a command that must succeed, and returns its messages.
+    #[track_caller]
+    fn run(&self, line: &str) -> String {
+        let output = self.f.lus(line);
+        output.data();
+        output.stderr
+    }
+
+    fn path(&self, file: &str) -> String {
+        self.dir.path().join(file).display().to_string()
+    }
+
+    fn disk(&mut self, kind: &str) -> String {
+        let name = format!("{IMAGES}/{}", unique(kind));
+        self.run(&format!("lu create {name} 4M"));
+        self.disks.push(name.clone());
+        name
+    }
+
+    fn mapped(&mut self, kind: &str, target: &str, options: &str) -> String {
+        let name = self.disk(kind);
+        self.run(&format!("lun map {target} {name} {options}"));
+        name
+    }
+
+    fn back_up(&self, file: &str) {
+        self.run(&format!("map backup {}", self.path(file)));
+    }
+
+    fn restore(&self, file: &str) -> String {
+        self.run(&format!("map restore {} {SURE}", self.path(file)))
+    }
+
+    fn lose_map(&self) {
+        let pool = self.f.runtime.block_on(self.f.cluster().pool(&self.f.map_pool, None)).unwrap();
+        self.f.runtime.block_on(pool.write(MAP_OBJECT, WriteOp::new().remove())).unwrap();
+    }
+
+    /// The number and the disk of each mapping.
+    fn luns(&self) -> Vec<(u16, String)> {
+        let map = self.f.runtime.block_on(self.f.store().load()).unwrap();
+        map.all_luns().map(|it| (it.lun.number(), map.lu_name(&it.lu).to_string())).collect()
+    }
+}
+
+impl Drop for Site {
+    fn drop(&mut self) {
+        let pool = self.f.images();
+        for name in &self.disks {
+            let _ = self.f.runtime.block_on(pool.remove_image(&name[IMAGES.len() + 1..], |_, _| ()));
+        }
+    }
+}
+
+#[test]
+fn restore_withholds_a_mapping_however_it_has_ended() {
+    let (mut site, other) = (Site::new(), format!("{TARGET}2"));
+    site.run(&format!("target create {other}"));
+    for line in [
+        format!("host add {TARGET} {HOST}1 {HOST}2 {HOST}3"),
+        format!("host group add {TARGET} nodes {HOST}2 {HOST}3"),
+    ] {
+        site.run(&line);
+    }
+    let [kept, back, unmapped, released, trashed, deleted] =
+        [0, 1, 2, 3, 4, 5].map(|lun| site.mapped("lost", TARGET, &format!("--lun {lun}")));
+    let of_host = site.mapped("lost", TARGET, &format!("--lun 6 --host {HOST}1"));
+    let of_group = site.mapped("lost", TARGET, "--lun 7 --group nodes");
+    let of_target = site.mapped("lost", &other, "--lun 0");
+    site.back_up("nightly");
+    for line in [
+        format!("lun unmap {TARGET} {back}"),
+        format!("lun map {TARGET} {back} --lun 1"),
+        format!("lun unmap {TARGET} {unmapped}"),
+        format!("lu rm {released} --keep-image {SURE}"),
+        format!("lu trash {trashed} {SURE}"),
+        format!("lu rm {deleted} {SURE}"),
+        format!("host rm {TARGET} {HOST}1 {SURE}"),
+        format!("host rm {TARGET} {HOST}2 {SURE}"),
+        format!("target rm {other} {SURE}"),
+    ] {
+        site.run(&line);
+    }
+    site.lose_map();
+    // The second restore finds a map, which knows no more than the backup.
+    for _ in 0..2 {
+        let said = site.restore("nightly");
+        assert_eq!(site.luns(), [(0, kept.clone()), (1, back.clone())], "{said}");
+        for disk in [&unmapped, &released, &trashed, &of_host, &of_group, &of_target] {
+            assert!(said.contains(&format!("{disk} is not mapped, because it was unmapped")), "{said}");
+        }
+        assert!(said.contains(&format!("{deleted} is not mapped, because its image was deleted")), "{said}");
+    }
+    let new = site.mapped("lost", TARGET, "");
+    assert!(site.luns().contains(&(8, new)), "a withheld number is not chosen");
+    site.run(&format!("lun map {TARGET} {unmapped} --lun 2"));
+    site.restore("nightly");
+    assert!(site.luns().contains(&(2, unmapped)), "the mapping has begun again");
+}
+
+#[test]
+fn restore_over_an_intact_map_brings_a_mapping_back_and_notes_those_that_it_ends() {
+    let mut site = Site::new();
+    let old = site.mapped("old", TARGET, "--lun 0");
+    site.back_up("monday");
+    site.run(&format!("lun unmap {TARGET} {old}"));
+    site.mapped("new", TARGET, "--lun 0");
+    site.back_up("tuesday");
+    site.restore("monday");
+    assert_eq!(site.luns(), [(0, old.clone())]);
+    site.lose_map();
+    site.restore("tuesday");
+    assert_eq!(site.luns(), []);
+    site.lose_map();
+    site.restore("monday");
+    assert_eq!(site.luns(), [(0, old)]);
+}
+
+#[test]
+fn copies_of_an_image_lack_its_notes() {
+    let mut site = Site::new();
+    let disk = site.mapped("original", TARGET, "--lun 0");
+    site.run(&format!("lun unmap {TARGET} {disk}"));
+    let (copy, images) = (format!("{disk}-copy"), site.f.images());
+    rbd(&format!("deep cp {disk} {copy} --no-progress"));
+    site.disks.push(copy.clone());
+    let has_note = |name: &str| {
+        let id = site.f.runtime.block_on(images.image_id(&name[IMAGES.len() + 1..])).unwrap().unwrap();
+        let read = lusd_ceph::ReadOp::new().omap_vals("", "", 1000);
+        let keys = site.f.runtime.block_on(images.read(&format!("rbd_header.{id}"), read)).unwrap().omap;
+        keys.keys().any(|key| key.contains(lus_map::ended_luns::NOTE_PREFIX))
+    };
+    assert!(has_note(&disk) && !has_note(&copy));
+}
+
+#[test]
+fn number_goes_to_no_other_disk_until_the_old_image_has_its_note() {
+    let mut site = Site::new();
+    let (old, new) = (site.mapped("old", TARGET, "--lun 0"), site.disk("new"));
+    site.back_up("nightly");
+    let (user, osd) = (format!("client.{}", unique("user")), format!("allow rwx pool={}", site.f.map_pool));
+    let caps = json!(["mon", "allow r", "osd", osd]);
+    let keyring = site.f.mon(json!({"prefix": "auth get-or-create", "entity": user, "caps": caps}));
+    std::fs::write(site.path("keyring"), keyring).unwrap();
+    let without_images = format!("--name {user} --keyring {}", site.path("keyring"));
+    let said = site.run(&format!("{without_images} lun unmap {TARGET} {old}"));
+    assert!(said.contains("take a new backup"), "{said}");
+    let refused = site.f.lus(&format!("{without_images} lun map {TARGET} {new} --lun 0 {SURE}"));
+    assert!(refused.code != 0 && refused.stderr.contains("cannot go to another disk yet"), "{refused:?}");
+    site.f.mon(json!({"prefix": "auth del", "entity": user}));
+    let next = site.mapped("next", TARGET, "");
+    site.run(&format!("lun map {TARGET} {new} --lun 0"));
+    assert_eq!(site.luns(), [(0, new), (1, next)]);
+    site.lose_map();
+    site.restore("nightly");
+    assert_eq!(site.luns(), []);
+}
+
+#[test]
+fn unreserve_clears_reservations_that_only_the_image_has() {
+    let mut site = Site::new();
+    let (disk, images) = (site.disk("shared"), site.f.images());
+    let map = site.f.runtime.block_on(site.f.store().load()).unwrap();
+    let lu = map.lus().next().unwrap();
+    let Backend::Rbd { image_id, .. } = &lu.backend else { panic!("{disk} has an image") };
+    let registration =
+        Registration { initiator: HOST.to_owned(), isid: [1; 6], target_port: None, key: 7, holder: false };
+    let note = Reservations { generation: 1, registrations: vec![registration], ..Reservations::default() };
+    site.f
+        .runtime
+        .block_on(images.set_owner_note(image_id, OwnerNote::Reservations, &note.to_note(lu.id)))
+        .unwrap();
+    assert!(site.f.lus(&format!("lu unreserve {disk}")).failure(1).contains(HOST));
+    assert!(site.run(&format!("lu unreserve {disk} {SURE}")).contains("1 registration"));
+    let notes = site.f.runtime.block_on(images.owner_notes(image_id)).unwrap();
+    assert_eq!(notes.get(OwnerNote::Reservations), None);
+}
