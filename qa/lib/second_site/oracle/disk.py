@@ -44,6 +44,12 @@ class Disk:
         self._mounted = threading.Lock()
         family.append(self)
 
+    @property
+    def has_steady_copy(self) -> bool:
+        """Whether the disk is mirrored, and no running command may replace its copy."""
+        action = self.running
+        return bool(self.newest) and (not action or action.kind in (Kind.SNAPSHOT, Kind.REMOVE, Kind.GROW, Kind.CLONE))
+
     def start(self) -> None:
         self._await_state(self.history.state)
         if not any(self.history.state):

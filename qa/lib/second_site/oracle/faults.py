@@ -106,8 +106,8 @@ class Faults:
         return any(transfer["complete"] and transfer["primary_snap_id"] >= snapshot for transfer in transfers)
 
     def _catch_up(self, share: float) -> None:
-        """Waits a while for that share of the copies. A disk whose command is running may have no copy."""
-        wanted = {disk: disk.newest for disk in self._disks if disk.newest and not disk.running}
+        """Waits a while for that share of the copies."""
+        wanted = {disk: disk.newest for disk in self._disks if disk.has_steady_copy}
         late, end = list(wanted), time.monotonic() + CATCH_UP_S
         while (late := [disk for disk in late if not self._has_arrived(disk, wanted[disk])]) and time.monotonic() < end:
             if len(late) <= (1 - share) * len(wanted):
@@ -125,7 +125,7 @@ class Faults:
     def _end_cut(self) -> None:
         """The cut lasts until half of the disks with a copy have had three requests beyond librbd's limit."""
         for _ in range(EXTRA_INTERVALS):
-            mirrored = [disk for disk in self._disks if disk.newest and not disk.running]
+            mirrored = [disk for disk in self._disks if disk.has_steady_copy]
             if 2 * sum(disk.overflows >= 3 for disk in mirrored) >= len(mirrored):
                 break
             self._interval()

@@ -58,6 +58,7 @@ def judge(b: sites.Site, copies: rados.Ioctx, disks: list[Disk], backup: pathlib
             # The site has demoted no image, so no copy can have every write.
             wrong += [f"{disk.name} is called complete"] if row["data"] == "complete" else []
             counts[row["data"]] += 1
+            qa.say(f"{disk.name}: {row['data']}" + (f", and the loss met its {disk.running.kind.value}" if disk.running else ""))
             continue
         qa.require(row["primary"], f"lus has not promoted {row}; see {b.folder / 'promote.log'}")
         named = datetime.datetime.strptime(row["time"], "%Y-%m-%dT%H:%M:%S.%f%z").timestamp() if row["time"] else None
