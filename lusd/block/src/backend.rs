@@ -138,6 +138,11 @@ pub trait Backend: Any + Send + Sync {
         None
     }
 
+    /// Succeeds only if this daemon had not been fenced at the time of the call. Volatile back ends have no fence.
+    fn check_fence(&self) -> BackendFuture<()> {
+        Box::pin(ready(Ok(())))
+    }
+
     /// The allocated extents of a byte range as (offset, length), in ascending order, for GET LBA STATUS.
     fn extents(&self, offset: u64, len: u64) -> BackendFuture<Vec<(u64, u64)>>;
 

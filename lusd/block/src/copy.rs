@@ -305,13 +305,15 @@ impl CopyJob<'_> {
         };
         let admitted = if op.read_len() > 0 { BlockOp::Read(range) } else { BlockOp::WriteAtomic(range) };
         unit.gate.lock_ranges(&mut permit, if admitted.modifies() { admitted.ranges() } else { &[] });
-        let _preparation = writes_other_lu.then(|| unit.prepare_write());
+        let preparation = writes_other_lu.then(|| unit.prepare_write());
         if writes_other_lu {
             let may_write = self.may_write_locally().await;
             if may_write != Ok(true) || unit.gate.is_revoked(permit.epoch()) {
                 // Nothing was submitted, so it does not matter whether this daemon still owns the LU.
                 let _ = unit.gate.leave(permit);
-                return may_write.map(|_| StepOutcome::Retry);
+                drop(preparation);
+                may_write?;
+                return self.wait_for_fence_check().await.map(|()| StepOutcome::Retry);
             }
         }
         if let Err(failure) = target.check(&op, Some(&admitted)) {

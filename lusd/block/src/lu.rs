@@ -14,14 +14,14 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tracing::error;
 
-use crate::backend::{Backend, Preparation, SharedBackend};
+use crate::backend::{Backend, BackendError, Preparation, SharedBackend};
 use crate::barrier::{BarrierLog, BarrierReport};
 use crate::forward_progress::ForwardProgress;
 use crate::gate::{Gate, LuEpoch};
 use crate::qos::Throttle;
 use crate::reserve::queue::PrRequestQueue;
 use crate::slow_ops::SlowOpState;
-use crate::stale::UseHistory;
+use crate::stale::{Check, UseHistory};
 use crate::stats::errors::Errors;
 use crate::waiters::OwnerWaiters;
 
@@ -164,6 +164,24 @@ impl Unit {
         self.gate.revoke();
         self.pr_requests.shut();
         self.lost.notify_one();
+    }
+
+    /// Returns true if no other daemon had served the LU since `epoch` when this call began. An open gate does not show
+    /// that, because a daemon learns late of its fence. The call waits for as long as Ceph stalls.
+    pub async fn confirm_ownership(&self, epoch: LuEpoch) -> bool {
+        let Some(check) = self.backend().as_ref().map(|backend| backend.check_fence()) else { return false };
+        let checked = tokio::select! {
+            biased;
+            () = self.gate.revoked(epoch) => return false,
+            checked = check => checked.map_err(BackendError::from_errno),
+        };
+        if checked == Err(BackendError::Lost) && Check::FencedOwner.is_on() {
+            self.lost(epoch, false);
+        }
+        // A handover fences nobody, but keeps the gate from opening again under this epoch.
+        (checked.is_ok() || !Check::FencedOwner.is_on())
+            && self.gate.is_open()
+            && !self.gate.is_revoked(epoch)
     }
 
     /// Returns whether this daemon lost ownership of the LU, or an operation had an unknown outcome, under `epoch`.

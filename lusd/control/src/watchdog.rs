@@ -255,7 +255,6 @@ impl Watchdog {
         let silence = pulses.rados_silence(now);
         let lacks_rados = silence >= PING_TIMEOUT;
         let lacked_rados = self.condition.lacks_rados.swap(lacks_rados, Relaxed);
-        self.service.stall_detector.set_lacks_rados(lacks_rados);
         if !lacks_rados {
             return None;
         }

@@ -287,6 +287,10 @@ impl Backend for RbdBackend {
         Some(Box::new(self.open.image.announce_stall()))
     }
 
+    fn check_fence(&self) -> BackendFuture<()> {
+        Box::pin(self.stored.check_fence())
+    }
+
     fn extents(&self, offset: u64, len: u64) -> BackendFuture<Vec<(u64, u64)>> {
         let (image, fence) = (self.open.image.clone(), self.stored.check_fence());
         Box::pin(async move {

@@ -116,7 +116,7 @@ pub enum TaskAttribute {
 }
 
 /// Length of a [`Note`] in bytes.
-pub const NOTE_LEN: usize = 42;
+pub const NOTE_LEN: usize = 51;
 
 /// Opaque metadata that one daemon attaches to a command it forwards to another. Ordinary initiators never send it.
 pub type Note = [u8; NOTE_LEN];

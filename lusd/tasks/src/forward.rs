@@ -20,12 +20,14 @@
 pub(crate) mod announce;
 pub(crate) mod copy;
 pub(crate) mod forwarder;
+mod lease;
 pub(crate) mod peer_session;
 mod role;
 mod router;
 pub(crate) mod wire;
 
 pub use self::forwarder::{ForwardedCommand, Forwarder, OWNER_LOOKUP_TIMEOUT, PARTITION_TIMEOUT};
+pub use self::lease::Lease;
 pub use self::peer_session::{
     CopyRequester, ForwardingPeer, IsNeeded, OpenPeerSession, PeerFuture, PeerLogin, PeerSession, Reply,
 };

@@ -63,6 +63,7 @@ impl Daemon {
         let mut forwarding = pin!(forwarder.forward(ForwardedCommand {
             is_copy_step: false,
             is_write_protected: false,
+            lease: None,
             arrival,
             unit,
             is_repeatable: lusd_scsi::is_repeatable(&command.cdb) || self.sim.is_disabled(Rule::ForwardOnce),

@@ -63,6 +63,11 @@ impl CopyAbort {
         })
     }
 
+    /// Returns the LU to which the copy was sent.
+    pub fn addressed(&self) -> &Arc<Unit> {
+        &self.unit
+    }
+
     /// Returns the flag that is set once the initiator no longer waits for the copy.
     pub fn requested(&self) -> &Rc<Cell<bool>> {
         &self.requested

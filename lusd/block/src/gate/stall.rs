@@ -38,7 +38,6 @@ pub struct StallDetector {
     /// skips all further stall checks.
     count: AtomicU64,
     isolated: AtomicBool,
-    lacks_rados: AtomicBool,
     shards: Box<[Shard]>,
     begun: Instant,
 }
@@ -49,7 +48,6 @@ impl StallDetector {
         Self {
             count: AtomicU64::new(0),
             isolated: AtomicBool::new(false),
-            lacks_rados: AtomicBool::new(false),
             shards: (0..shards).map(|_| Shard::default()).collect(),
             begun: clock::now(),
         }
@@ -75,16 +73,6 @@ impl StallDetector {
     /// Sets or clears the daemon's isolated state, in which no shard may submit I/O.
     pub fn set_isolated(&self, isolated: bool) {
         self.set(&self.isolated, isolated);
-    }
-
-    /// Returns true while neither monitors nor OSDs respond. The daemon may then have been fenced without knowing it.
-    pub fn lacks_rados(&self) -> bool {
-        self.lacks_rados.load(SeqCst)
-    }
-
-    /// Sets [`StallDetector::lacks_rados`].
-    pub fn set_lacks_rados(&self, lacks_rados: bool) {
-        self.lacks_rados.store(lacks_rados, SeqCst);
     }
 
     /// Returns whether any shard is stalled or the whole daemon is barred from I/O (one atomic load). Call it after

@@ -56,6 +56,8 @@ checks! {
     Mapping,
     /// A copy's write to another LU obeys the barriers of the LU that the copy was sent to, also after a move.
     AddressedLu,
+    /// The daemon that runs a copy checks that it has not been fenced, before and during each write to another LU.
+    FencedOwner,
 }
 
 #[cfg(feature = "simulation")]

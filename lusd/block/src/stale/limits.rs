@@ -25,6 +25,8 @@ pub const PING_INTERVAL: Duration = Duration::from_secs(1);
 pub const IDLE_PING_DELAY: Duration = Duration::from_secs(1);
 /// Interval at which a forwarder reports its host's newest acknowledgement while a change waits at the owner.
 pub const ANSWER_REPORT_INTERVAL: Duration = Duration::from_millis(200);
+/// Interval at which the lease of a copy's write at another daemon is renewed. The lease lasts for [`STALL_BOUND`].
+pub const LEASE_RENEWAL_INTERVAL: Duration = Duration::from_millis(500);
 /// The time allowed for a shard to record a use after it has read the clock.
 pub const RECORD_DELAY: Duration = Duration::from_millis(300);
 

@@ -56,6 +56,10 @@ impl Backend for Attributed {
         self.inner.announce_stall()
     }
 
+    fn check_fence(&self) -> BackendFuture<()> {
+        Box::pin(with_lu(self.lu, self.inner.check_fence()))
+    }
+
     fn extents(&self, offset: u64, len: u64) -> BackendFuture<Vec<(u64, u64)>> {
         Box::pin(with_lu(self.lu, self.inner.extents(offset, len)))
     }

@@ -22,8 +22,9 @@ const CDB: usize = 32;
 const AHS_EXTENDED_CDB: u8 = 1;
 const AHS_BIDI_READ_LENGTH: u8 = 2;
 /// The AHS types for the private metadata of a forwarded command, each with its part of the [`Note`]. They are the highest
-/// reserved type codes. Daemons before 0.7 send and read only the first part; a missing part reads as zeros.
-const NOTE_SEGMENTS: [(u8, std::ops::Range<usize>); 2] = [(63, 0..25), (62, 25..NOTE_LEN)];
+/// reserved type codes. Daemons before 0.7 send and read only the first part, and those before 1.0.0-rc.2 only two. A missing
+/// part reads as zeros.
+const NOTE_SEGMENTS: [(u8, std::ops::Range<usize>); 3] = [(63, 0..25), (62, 25..42), (61, 42..NOTE_LEN)];
 /// Size in bytes of the AHSLength and AHSType fields.
 const AHS_PREFIX_LEN: usize = 3;
 
@@ -339,11 +340,11 @@ mod tests {
             note: Some(Box::new([3; NOTE_LEN])),
         };
         let bytes = ahs.to_bytes();
-        assert_eq!(bytes.len(), 20 + 8 + 28 + 20);
+        assert_eq!(bytes.len(), 20 + 8 + 28 + 20 + 12);
         assert_eq!(parse_ahs(&bytes).unwrap(), ahs);
         for words in 0..bytes.len() / 4 {
             // Only truncation at a segment boundary leaves a valid list.
-            assert_eq!(parse_ahs(&bytes[..words * 4]).is_ok(), [0, 5, 7, 14].contains(&words), "{words}");
+            assert_eq!(parse_ahs(&bytes[..words * 4]).is_ok(), [0, 5, 7, 14, 19].contains(&words), "{words}");
         }
         let of_older_daemon = parse_ahs(&bytes[..14 * 4]).unwrap().note.unwrap();
         assert_eq!((&of_older_daemon[..25], &of_older_daemon[25..]), (&[3; 25][..], &[0; NOTE_LEN - 25][..]));

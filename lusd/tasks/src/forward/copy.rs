@@ -22,12 +22,13 @@ use lusd_block::copy::{CHUNK_BYTES_MAX, RemoteAccess, StepFuture, StepOutcome};
 use lusd_block::job::Failure;
 use lusd_block::lu::Unit;
 use lusd_block::shard::inbox::ForwardOutcome;
-use lusd_block::stale::Proof;
+use lusd_block::stale::{Check, Proof};
 use lusd_sam::{Cdb, Command, CommandResult, Residual, TaskAttribute};
 use lusd_scsi::opcode::BlockCommand;
 use lusd_scsi::{AccessState, Fault, Lun, Range, SenseData, SenseKey, Status, UnitAttention};
 
 use super::forwarder::{ForwardedCommand, Forwarder, is_remote};
+use super::lease::Lease;
 use super::wire::{COPY_MOVED, COPY_OVERTAKEN, take_report};
 
 /// WRITE SAME length that every LU accepts, however slow its backend is.
@@ -85,13 +86,15 @@ impl RemoteLu {
     ) -> Result<ControlFlow<StepOutcome, Bytes>, Failure> {
         let modifies = matches!(kind, BlockCommand::Write | BlockCommand::WriteZeroes);
         let Some(step) = self.abort.begin(modifies) else { return Err(Failure::Aborted) };
-        let wanted = command.reads as usize;
+        let (wanted, addressed) = (command.reads as usize, self.abort.addressed());
+        let needs_lease = modifies && !Arc::ptr_eq(unit, addressed) && Check::AddressedLu.is_on();
         let forwarded = ForwardedCommand {
             unit: unit.clone(),
             command,
             is_repeatable: !modifies,
             is_copy_step: true,
             is_write_protected: false,
+            lease: needs_lease.then(|| Lease::new(addressed)),
             proof: Proof::acknowledged(self.abort.acknowledged()),
             arrival: self.arrival,
             deadline: Some(self.abort.acknowledged() + self.lookup_timeout),

@@ -7,6 +7,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::convert::Infallible;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -17,7 +18,9 @@ use lusd_block::barrier::{Arrival, BarrierReport};
 use lusd_block::cancel::{CancelToken, FinishGuard};
 use lusd_block::lu::Unit;
 use lusd_block::shard::inbox::ForwardOutcome;
-use lusd_block::stale::limits::{PEER_RELEASE_TIMEOUT, STALL_BOUND, usable_age, wait_max};
+use lusd_block::stale::limits::{
+    LEASE_RENEWAL_INTERVAL, PEER_RELEASE_TIMEOUT, STALL_BOUND, usable_age, wait_max,
+};
 use lusd_block::stale::{Proof, is_older};
 use lusd_block::waiters::Urgency;
 use lusd_common::clock;
@@ -26,6 +29,7 @@ use lusd_scsi::{AccessState, Range, SenseData, SenseKey, Status, opcode};
 use tokio::sync::{Notify, oneshot};
 use tokio::task::JoinSet;
 
+use super::lease::Lease;
 use super::peer_session::{OpenPeerSession, PeerLogin, PeerSession, Reply};
 use super::role::RoleAttempts;
 use super::router::SharedRouter;
@@ -72,6 +76,8 @@ pub struct ForwardedCommand {
     pub is_copy_step: bool,
     /// See [`ForwardHeader::is_write_protected`].
     pub is_write_protected: bool,
+    /// The lease of a copy's write to another LU than the one that the copy was sent to.
+    pub lease: Option<Lease>,
     /// The evidence that the host had not given the command up. An NVMe controller's newest proof replaces it.
     pub proof: Proof,
     /// The state of the LU's barriers when the command arrived.
@@ -287,6 +293,18 @@ impl Forwarder {
                 return ForwardOutcome::Overtaken;
             }
             let Some(owner) = found else { return ForwardOutcome::ExecuteLocally };
+            let mut leased_from = None;
+            if let Some(lease) = &forwarded.lease {
+                leased_from = tokio::select! {
+                    biased;
+                    () = cancel.wait_cancelled() => return ForwardOutcome::Cancelled,
+                    from = Box::pin(lease.confirm(self.router.clock(&owner))) => from,
+                };
+                if leased_from.is_none() {
+                    self.forget(unit, &owner);
+                    return ForwardOutcome::NoOwner;
+                }
+            }
             // The owner may have started after the announcement of a reset that its predecessor could not store.
             if !is_repeatable && unit.barriers.has_reset_since(forwarded.arrival) {
                 return ForwardOutcome::Cancelled;
@@ -300,15 +318,26 @@ impl Forwarder {
                 // The owner would execute the write even if its host has written newer data since the R2T.
                 return ForwardOutcome::NoOwner;
             }
-            let Some(note) = self.command_header(&owner, &forwarded, proof).map(note) else {
+            let Some(mut header) = self.command_header(&owner, &forwarded, proof) else {
                 self.forget(unit, &owner);
                 continue;
             };
+            if let Some((lease, from)) = forwarded.lease.as_ref().zip(leased_from) {
+                (header.lease, header.clock, header.may_start_late) =
+                    (Some(lease.number), header.clock.min(from), false);
+            }
             let session = self.session(&owner);
-            let sent = session.submit(Command { note: Some(note), ..command.clone() });
-            let Some(reply) = reply_or_abort(&*session, sent, command.lun, cancel).await else {
-                return ForwardOutcome::Cancelled;
+            let sent = session.submit(Command { note: Some(note(header)), ..command.clone() });
+            let reply = reply_or_abort(&*session, sent, command.lun, cancel);
+            let reply = match &forwarded.lease {
+                None => reply.await,
+                Some(lease) => tokio::select! {
+                    biased;
+                    reply = reply => reply,
+                    never = Box::pin(self.renew(lease, &owner, header, command.lun)) => match never {},
+                },
             };
+            let Some(reply) = reply else { return ForwardOutcome::Cancelled };
             match reply {
                 Reply::Response(answer) if answer.status != NOT_HERE => {
                     return ForwardOutcome::Response(Box::new(answer));
@@ -320,6 +349,24 @@ impl Forwarder {
                 Reply::Unsent => self.forget(unit, &owner),
                 Reply::Lost if is_repeatable => self.forget(unit, &owner),
                 Reply::Lost => return ForwardOutcome::Lost,
+            }
+        }
+    }
+
+    /// Keeps renewing the lease of the write that was sent with the header `write`.
+    async fn renew(
+        self: &Rc<Self>,
+        lease: &Lease,
+        owner: &InstanceKey,
+        write: ForwardHeader,
+        lun: u64,
+    ) -> Infallible {
+        loop {
+            tokio::time::sleep(LEASE_RENEWAL_INTERVAL).await;
+            if let Some(clock) = lease.confirm(self.router.clock(owner)).await {
+                let header =
+                    ForwardHeader { clock, may_start_late: true, arrival: None, renews_lease: true, ..write };
+                self.inquire(owner, header, lun, TaskAttribute::Simple).await;
             }
         }
     }
@@ -515,6 +562,8 @@ impl Forwarder {
             announces_reset: false,
             is_copy_step: false,
             is_write_protected: false,
+            lease: None,
+            renews_lease: false,
         })
     }
 

@@ -1,6 +1,7 @@
 //! The additions to SCSI that a forwarder and an owner exchange: a header on each command, statuses and sense codes for
 //! commands that return to their forwarder, and reports of barriers.
 
+use std::num::NonZeroU64;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
@@ -107,6 +108,11 @@ pub struct ForwardHeader {
     pub is_copy_step: bool,
     /// True if the forwarder forbids the command's writes, whatever the owner's map says. Also new in 0.10.
     pub is_write_protected: bool,
+    /// The number of the lease of a copy's write, which lasts for the stall bound after `clock`. A daemon before
+    /// 1.0.0-rc.2 ignores it, but applies the same limit because `may_start_late` is false.
+    pub lease: Option<NonZeroU64>,
+    /// True for an INQUIRY that renews `lease` from the time `clock`.
+    pub renews_lease: bool,
 }
 
 // The flags in the first byte. Daemons from 0.6 to 0.8 use its other bits for the seconds that a command has waited.
@@ -143,6 +149,8 @@ impl ForwardHeader {
         );
         out.put_u64(barriers);
         out.put_u64(micros(received));
+        out.put_u64(self.lease.map_or(0, NonZeroU64::get));
+        out.put_u8(self.renews_lease.into());
         note
     }
 
@@ -150,6 +158,7 @@ impl ForwardHeader {
     pub fn from_note(note: &Note) -> Self {
         let mut bytes = &note[..];
         let (flags, unit, clock, more) = (bytes.get_u8(), bytes.get_u128(), bytes.get_u64(), bytes.get_u8());
+        let arrival = (bytes.get_u64(), Duration::from_micros(bytes.get_u64()));
         Self {
             unit: LuId(Uuid::from_u128(unit)),
             clock: Duration::from_micros(clock),
@@ -159,8 +168,9 @@ impl ForwardHeader {
             is_confirmed: flags & CONFIRMED != 0,
             may_start_late: flags & MAY_START_LATE != 0,
             is_answer: flags & ANSWER != 0,
-            arrival: (more & HAS_ARRIVAL != 0)
-                .then(|| (bytes.get_u64(), Duration::from_micros(bytes.get_u64()))),
+            arrival: (more & HAS_ARRIVAL != 0).then_some(arrival),
+            lease: NonZeroU64::new(bytes.get_u64()),
+            renews_lease: bytes.get_u8() & 1 != 0,
         }
     }
 
@@ -209,6 +219,8 @@ mod tests {
             announces_reset: true,
             is_copy_step: true,
             is_write_protected: true,
+            lease: NonZeroU64::new(3),
+            renews_lease: true,
         };
         let mut old = [0; NOTE_LEN];
         (old[0], old[16], old[23], old[24]) = (5, 7, 0x12, 0x34);
@@ -223,6 +235,8 @@ mod tests {
                 announces_reset: false,
                 is_copy_step: false,
                 is_write_protected: false,
+                lease: None,
+                renews_lease: false,
                 ..header
             }
         );

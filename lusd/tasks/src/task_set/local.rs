@@ -163,7 +163,7 @@ impl Tasks {
             (op.ranges().first().map_or(0, |range| range.offset), Kind::of(op), op.modifies());
         if writes {
             self.renew_proof(&mut task.stamp, cx.now);
-            self.check_link(&task.stamp, cx)?;
+            self.check_link(task, cx)?;
         }
         self.check_late_changes(task, cx)?;
         let is_copy_write = writes && task.is_copy_step;

@@ -4,14 +4,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use lusd_block::barrier::{Arrival, BarrierReport, may_start};
+use lusd_block::shard::inbox::Outcome;
 use lusd_block::stale::{Check, Proof};
 use lusd_block::waiters::Urgency;
-use lusd_sam::{ScsiCommand, TaskAttribute, Transport};
-use lusd_scsi::{AccessState, Plan, ReserveRequest, Step, opcode};
+use lusd_sam::{DataOut, ScsiCommand, TaskAttribute, Transport};
+use lusd_scsi::{AccessState, BlockOp, Plan, ReserveRequest, Step, opcode};
 
 use super::context::TaskContext;
+use super::local::running_job;
 use super::state::Tasks;
-use super::task::{End, Halt, State, Task};
+use super::task::{End, Halt, Intake, State, Task};
 use crate::forward::wire::{ForwardHeader, is_copy_isid, watched_blocks};
 use crate::refusal::Refusal;
 use crate::writer::RoleRequest;
@@ -21,7 +23,7 @@ use crate::writer::RoleRequest;
 const FORWARDED_IO_BATCH: u32 = 64;
 
 impl Tasks {
-    /// Dates and plans a peer's command. Returns the state of a request for the writer role, which starts at once.
+    /// Dates and plans a peer's command. Returns the state of a request that starts at once, as for the writer role.
     #[cold]
     pub(super) fn admit_from_peer(
         &mut self,
@@ -51,6 +53,14 @@ impl Tasks {
         }
         apply_header(task, header, cx);
         self.note_header(task, header, cx);
+        if header.renews_lease {
+            let leases = self.table.iter_mut().filter_map(|(write, _)| write.lease.as_deref_mut());
+            for (_, from) in leases.filter(|(number, _)| Some(*number) == header.lease) {
+                *from = task.stamp.proof.time.max(*from);
+            }
+            return Err(End::Data(Bytes::new()).into());
+        }
+        task.lease = header.lease.map(|number| Box::new((number, task.stamp.proof.time)));
         if let Some(request) = RoleRequest::from_cdb(&task.cdb)
             && let Some(candidate) = self.candidate(self.slot(task)?, cx.service)
         {
@@ -83,7 +93,20 @@ impl Tasks {
             may_start(&task.unit, self.slot(task)?.nexus.as_handle(), arrival, None)
                 .map_err(|_| Refusal::Aborted)?;
         }
-        Ok(None)
+        let is_question = carries_copies && matches!(task.block_op(), Some(BlockOp::Flush));
+        Ok(is_question.then(|| self.confirm_ownership(task, cx)))
+    }
+
+    /// Answers the flush by which another daemon's copy asks for the barriers of the LU that it was sent to. This daemon
+    /// knows them all only if it has not been replaced.
+    fn confirm_ownership(&mut self, task: &mut Task, cx: &mut TaskContext<'_, impl Transport>) -> State {
+        cx.proto.accept(task.tag, DataOut::None);
+        task.intake = Intake::Complete;
+        let (unit, epoch) = (task.unit.clone(), task.unit.gate.epoch());
+        self.jobs.spawn(task.tag, cx.inbox, async move {
+            if unit.confirm_ownership(epoch).await { Outcome::Done(Ok(Bytes::new())) } else { Outcome::Late }
+        });
+        running_job(false, cx)
     }
 
     /// Records what a command tells about the peer and its host.
@@ -115,7 +138,7 @@ fn apply_header(task: &mut Task, header: ForwardHeader, cx: &TaskContext<'_, imp
     }
     let stamp = &mut task.stamp;
     stamp.proof = Proof { time: local(header.clock), is_confirmation: header.is_confirmed };
-    if !header.may_start_late || own.is_none() {
+    if !header.may_start_late && header.lease.is_none() || own.is_none() {
         (stamp.timeout_start, stamp.may_wait) = (stamp.timeout_start.min(stamp.proof.time), false);
     }
 }

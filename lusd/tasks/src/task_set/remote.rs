@@ -144,6 +144,7 @@ impl Tasks {
             is_repeatable: !may_change,
             is_copy_step: task.is_copy_step,
             is_write_protected: self.is_write_protected(task),
+            lease: None,
             proof: task.stamp.proof,
             arrival: task.stamp.arrival,
             deadline: None,

@@ -115,21 +115,23 @@ impl Tasks {
     }
 
     /// Fails if the forwarder of a change may have reported it as ended, because their link was silent. Also fails for
-    /// the copy of a daemon that is down.
+    /// the write of a copy whose lease has expired, or whose daemon is down.
     #[inline]
     pub(super) fn check_link(
         &self,
-        stamp: &TaskStamp,
+        task: &Task,
         cx: &TaskContext<'_, impl Transport>,
     ) -> Result<(), Refusal> {
-        let is_released = self
-            .link_proof(stamp, cx)
-            .is_some_and(|time| cx.is_overdue(time) || self.copies_for_down_daemon(cx));
+        let is_released = self.link_proof(&task.stamp, cx).is_some_and(|time| {
+            cx.is_overdue(time)
+                || task.lease.as_deref().is_some_and(|(_, from)| cx.is_overdue(*from))
+                || self.copies_for_down_daemon(cx)
+        });
         if is_released && Check::PeerLink.is_on() { Err(Refusal::Late) } else { Ok(()) }
     }
 
     /// Returns true if the connection carries the copies of a daemon that is down. That daemon may not know yet that
-    /// their LUs have other owners, with barriers of their own.
+    /// their LUs have other owners, with barriers of their own. Before 1.0.0-rc.2, its writes have no lease.
     fn copies_for_down_daemon(&self, cx: &TaskContext<'_, impl Transport>) -> bool {
         let peer = self.nexus.peer.as_ref().filter(|_| is_copy_isid(self.nexus.initiator().isid));
         peer.is_some_and(|peer| {
@@ -161,7 +163,7 @@ impl Tasks {
         }
         if task.may_change() {
             self.renew_proof(&mut task.stamp, cx.now);
-            self.check_link(&task.stamp, cx)?;
+            self.check_link(task, cx)?;
             // The command is judged again when it is queued, so ask now if its proof would not last.
             let soon = cx.now + (cx.stall_bound() - usable_age(cx.stall_bound()));
             match self.judge(task.tag, slot, task.stamp.proof, soon, cx) {

@@ -1,6 +1,7 @@
 //! The record that a command has from its arrival to its response, and the ways in which it can wait or end.
 
 use std::cell::Cell;
+use std::num::NonZeroU64;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Instant;
@@ -50,6 +51,8 @@ pub(super) struct Task {
     pub(super) is_copy_step: bool,
     /// True if the command's forwarder forbids its writes.
     pub(super) is_write_protected: bool,
+    /// For a write of another daemon's copy, the number of its lease and the time from which that lasts.
+    pub(super) lease: Option<Box<(NonZeroU64, Instant)>>,
     /// The last attempt to forward the command.
     pub(super) attempt: Option<Box<Attempt>>,
     pub(super) full_pool: FullPoolState,
@@ -245,6 +248,7 @@ impl Task {
             had_backlog: false,
             is_copy_step: false,
             is_write_protected: false,
+            lease: None,
             attempt: None,
             full_pool: FullPoolState::default(),
         }

@@ -6,10 +6,15 @@ use std::time::Duration;
 
 use lusd::data_path::Limits;
 use lusd_block::backend::ram::RamStore;
+use lusd_block::backend::{Backend, BackendFuture, Primitive, Submitted};
 use lusd_block::lu::Unit;
+use lusd_block::shard::ShardContext;
 use lusd_block::stale::limits::PEER_RELEASE_TIMEOUT;
+use lusd_completion::Errno;
 use lusd_scsi::{AccessState, Range, Reservations};
+use lusd_tasks::refusal::Refusal;
 use lusd_tasks::view::TargetView;
+use tokio::sync::watch;
 
 use super::{Cluster, fail_over_after, write};
 use crate::clock;
@@ -103,17 +108,93 @@ fn copy_between_lus_with_different_owners_succeeds_whichever_daemon_and_lun_rece
     drop((owner, cluster));
 }
 
+/// A disk in RAM whose checks of the fence wait while the value is `None`, and otherwise have that result.
+struct Fenced(RamStore, watch::Receiver<Option<Result<(), Errno>>>);
+
+impl Backend for Fenced {
+    fn submit(&self, shard: &ShardContext, op: Primitive, token: u64) -> Submitted {
+        self.0.submit(shard, op, token)
+    }
+
+    fn check_fence(&self) -> BackendFuture<()> {
+        let mut result = self.1.clone();
+        Box::pin(async move { result.wait_for(Option::is_some).await.map_or(Ok(()), |it| it.unwrap()) })
+    }
+
+    fn extents(&self, offset: u64, len: u64) -> BackendFuture<Vec<(u64, u64)>> {
+        Backend::extents(&self.0, offset, len)
+    }
+}
+
+/// Lets the daemon `to` serve disk 0 from a [`Fenced`], in place of daemon 0.
+fn serve_fenced(cluster: &Cluster, to: usize) -> watch::Sender<Option<Result<(), Errno>>> {
+    let (sender, result) = watch::channel(Some(Ok(())));
+    cluster.gateways[0].runtime.block_on(cluster.units[0].stop(AccessState::Standby));
+    cluster.place(to);
+    let backend = Fenced(RamStore::new(super::CAPACITY), result);
+    cluster.units[to].serve(cluster.next_epoch(), lusd_block::backend::shared(backend));
+    cluster.gateways.iter().for_each(|gateway| gateway.service.tasks.sessions.wake_all());
+    sender
+}
+
 /// The daemon may have been fenced, and the next owner's barriers would not reach the copy.
 #[test]
-fn copy_writes_to_no_other_disk_while_its_daemon_hears_nothing_from_ceph() {
-    let mut fixture = Fixture::new(&limits());
-    let block = fixture.cluster.gateways[1].service.block.clone();
-    block.stall_detector.set_lacks_rados(true);
-    let tag = fixture.host.submit(&fixture.copy());
-    crate::stale::idle_with_pings(&mut fixture.host, Duration::from_secs(1));
-    assert!(fixture.other.run(&Command::read(0, 8)).good().data == [0; 4096]);
-    block.stall_detector.set_lacks_rados(false);
-    fixture.host.answer(tag).good();
+fn copy_writes_to_no_other_disk_while_its_daemon_cannot_check_its_fence() {
+    for owner in [0, 1] {
+        let mut cluster = Cluster::start(&real_limits());
+        let (fence, destination) = (serve_fenced(&cluster, 0), cluster.add_disk(owner));
+        let (mut host, mut other) =
+            (cluster.gateways[0].session(), cluster.gateways[owner].session_of(OTHER_HOST, ""));
+        host.run(&write(0, 1)).good();
+        fence.send_replace(None);
+        let tag = host.submit(&copy(&[&cluster.units[0], &destination[0]], &[(8, 0, 8)]));
+        stay(&mut host, 2);
+        stay(&mut other, 1);
+        assert!(other.run(&Command::read(8, 8).on(1)).good().data == [0; 4096]);
+        fence.send_replace(Some(Ok(())));
+        host.answer(tag).good();
+        assert!(other.run(&Command::read(8, 8).on(1)).good().data == pattern(1, 4096));
+    }
+}
+
+/// Daemon 0 stays up and answers pings, but Ceph no longer answers it.
+#[test]
+fn write_that_waits_at_another_daemon_starts_only_while_its_lease_is_renewed() {
+    for is_renewed in [true, false] {
+        let mut cluster = Cluster::start(&real_limits());
+        let (fence, destination) = (serve_fenced(&cluster, 0), cluster.add_disk(1).remove(1));
+        let mut host = cluster.gateways[0].session();
+        host.run(&write(0, 1)).good();
+        let held = cluster.gateways[1].runtime.block_on(destination.gate.quiesce()).unwrap();
+        let tag = host.submit(&copy(&[&cluster.units[0], &destination], &[(8, 0, 8)]));
+        stay(&mut host, 1);
+        fence.send_replace(is_renewed.then_some(Ok(())));
+        stay(&mut host, 4);
+        drop(held);
+        stay(&mut host, 1);
+        let mut reader = cluster.gateways[1].session_of(OTHER_HOST, "");
+        let has_written = reader.run(&Command::read(8, 8).on(1)).good().data == pattern(1, 4096);
+        let refusals = cluster.gateways[1].service.tasks.refusals.count(Refusal::Late);
+        assert_eq!((has_written, refusals), (is_renewed, u64::from(!is_renewed)));
+        fence.send_replace(Some(Ok(())));
+        host.answer(tag).good();
+    }
+}
+
+/// The copy's disk has moved to daemon 2, which has been replaced in turn.
+#[test]
+fn copy_does_not_trust_the_answer_of_a_fenced_owner() {
+    let mut cluster = Cluster::start(&limits());
+    let destination = cluster.add_disk(0).remove(0);
+    let mut host = cluster.gateways[0].session();
+    host.run(&write(0, 1).on(1)).good();
+    let held = cluster.gateways[0].runtime.block_on(destination.gate.quiesce()).unwrap();
+    let tag = host.submit(&copy(&[&destination, &destination], &[(8, 0, 8)]));
+    host.assert_stays_quiet();
+    serve_fenced(&cluster, 2).send_replace(Some(Err(Errno::ESHUTDOWN)));
+    drop(held);
+    assert_ne!(clock::coarsely(|| host.answer(tag)).status, 0);
+    assert!(host.run(&Command::read(8, 8).on(1)).good().data == [0; 4096]);
 }
 
 #[test]

@@ -9,6 +9,7 @@ use std::time::Duration;
 use bytes::{Buf, Bytes};
 use lusd_block::backend::{Backend, BackendFuture, Preparation, Primitive, Submitted, fully_mapped};
 use lusd_block::shard::ShardContext;
+use lusd_completion::Errno;
 use tokio::task;
 use tokio::time::sleep;
 
@@ -216,6 +217,14 @@ impl Backend for Image {
     fn prepare_write(&self) -> Option<Preparation> {
         lock(&self.disk).preparations.insert(task::id(), self.sim.now());
         Some(Box::new(PreparedWrite(self.disk.clone(), task::id())))
+    }
+
+    fn check_fence(&self) -> BackendFuture<()> {
+        let is_fenced = lock(&self.disk).epoch != self.epoch;
+        Box::pin(async move {
+            sleep(Duration::from_millis(1)).await;
+            if is_fenced { Err(Errno::ESHUTDOWN) } else { Ok(()) }
+        })
     }
 
     fn extents(&self, _: u64, _: u64) -> BackendFuture<Vec<(u64, u64)>> {

@@ -9,4 +9,4 @@ mod tests;
 mod waits;
 mod workload;
 
-pub(super) use self::tests::violation;
+pub(super) use self::tests::{violation, violation_with_fenced_owner};

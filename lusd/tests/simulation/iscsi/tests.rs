@@ -55,6 +55,7 @@ enum Plan {
     Scenario(Scenario, u64),
     Faults(u64),
     Barriers(u64),
+    FencedOwner(u64),
 }
 
 fn scenarios() -> impl Iterator<Item = Plan> {
@@ -69,6 +70,7 @@ fn search(check: Check, seeds: u64) -> (Kind, Vec<Plan>) {
         Check::ForwardedArrival | Check::StoredBarriers | Check::Mapping | Check::AddressedLu => {
             (Kind::Barrier, (0..seeds).map(Plan::Barriers).collect())
         }
+        Check::FencedOwner => (Kind::Barrier, (0..seeds).map(Plan::FencedOwner).collect()),
         _ => (Kind::History, faults()),
     }
 }
@@ -81,6 +83,7 @@ fn violation(plan: Plan) -> Option<Violation> {
         }
         Plan::Faults(seed) => run(seed, false).0,
         Plan::Barriers(seed) => barriers::violation(seed),
+        Plan::FencedOwner(seed) => barriers::violation_with_fenced_owner(seed),
     }
 }
 

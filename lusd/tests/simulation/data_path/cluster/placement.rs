@@ -255,6 +255,21 @@ impl Cluster {
         self.rejoin(index, &lost).await;
     }
 
+    /// Lets the daemon `to` fence the owner of an LU, which stays up and keeps its other LUs. Unless it asks Ceph, that
+    /// owner notices only after `unnoticed`.
+    pub(crate) async fn replace_owner(self: &Rc<Self>, lu: usize, to: usize, unnoticed: Duration) {
+        let _placement = self.placement.lock().await;
+        let old = &self.daemons[self.lus[lu].owner.get()];
+        let unit = &old.units[lu];
+        self.pause_reservations(lu).await;
+        self.daemons[to].units[lu].barriers.note_owner_change();
+        self.take_over(lu, to).await;
+        sleep(unnoticed).await;
+        unit.lost(unit.gate.epoch(), false);
+        unit.stop(AccessState::Standby).await;
+        old.block().note_change();
+    }
+
     /// Kills a daemon. The commands that it has forwarded or submitted continue, and their owners learn nothing.
     pub(crate) fn kill(&self, index: usize) {
         self.sim.note(|| format!("daemon {index} dies"));

@@ -11,10 +11,11 @@ use crate::data_path::{Protocol, oracle, simulate};
 use crate::iscsi::tests::{assert_same_traces, check_seeds};
 use crate::oracle::{Kind, Violation};
 use crate::sim::Sim;
-use crate::tests::env_number;
+use crate::tests::{check_in_parallel, env_number};
 
 const SEEDS: u64 = 80;
 const SCRIPTS: u64 = 10;
+const FENCED_OWNERS: u64 = 30;
 
 /// Checks a run that has ended. Returns its violations, those on the disks first.
 async fn judge(cluster: &Cluster, log: &Log) -> Vec<Violation> {
@@ -34,6 +35,15 @@ fn run(seed: u64, traced: bool) -> (Option<Violation>, Vec<String>) {
 
 pub(crate) fn violation(seed: u64) -> Option<Violation> {
     run(seed, false).0
+}
+
+pub(crate) fn violation_with_fenced_owner(seed: u64) -> Option<Violation> {
+    let (violations, _) = simulate(seed, false, async |sim: Arc<Sim>| {
+        let log = Rc::<Log>::default();
+        let cluster = workload::run_with_fenced_owner(sim, log.clone()).await;
+        judge(&cluster, &log).await
+    });
+    violations.into_iter().next()
 }
 
 fn compare_paths(seed: u64, traced: bool) -> (Option<Violation>, Vec<String>) {
@@ -73,6 +83,13 @@ fn barriers_hold_under_seeded_random_waits() {
 #[test]
 fn hosts_get_the_same_results_on_both_paths() {
     check_seeds("--paths", count(SCRIPTS), compare_paths);
+}
+
+#[test]
+fn barriers_end_the_copies_of_a_fenced_owner_that_stays_up() {
+    let check = |&seed: &u64| Some(format!("seed {seed}: {}", violation_with_fenced_owner(seed)?));
+    let errors = check_in_parallel(&Vec::from_iter(0..count(FENCED_OWNERS)), check);
+    assert!(errors.is_empty(), "{}", errors.join("\n"));
 }
 
 /// In these scripts, an LU twice visits a daemon at which a host has an idle forwarded session.

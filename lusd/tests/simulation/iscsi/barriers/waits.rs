@@ -124,7 +124,6 @@ impl Workload {
                     );
                 }
                 sleep(sim.ms(10..=300)).await;
-                // A failover here is faster than a real one, and would meet the limit in decision 19.
                 match sim.index(4) {
                     0 => cluster.hand_over(lu, None).await,
                     _ => cluster.move_held(lu, None, sim.ms(1..=100)).await,

@@ -15,7 +15,7 @@ use tokio::time::sleep;
 use super::host::{Host, Path};
 use super::request::{Action, Request};
 use super::waits::Wait;
-use crate::data_path::cluster::{Cluster, DAEMONS, HOSTS, Revocation};
+use crate::data_path::cluster::{Cluster, DAEMONS, HOSTS, Revocation, bandwidth};
 use crate::data_path::disk::EXTENTS;
 use crate::data_path::log::{Event, Log, Snapshot};
 use crate::data_path::network::Impairment;
@@ -92,6 +92,51 @@ pub(super) async fn run(sim: Arc<Sim>, log: Rc<Log>, by_name: bool) -> Rc<Cluste
     for _ in 0..EPISODES {
         workload.episode(has_floating_portal).await;
     }
+    cluster
+}
+
+/// The owner of the LU that the victim's copies were sent to is fenced, and perhaps paused, but stays up. The copies wait
+/// under a limit of the other LU, which any daemon may own. The next owner raises a barrier.
+pub(super) async fn run_with_fenced_owner(sim: Arc<Sim>, log: Rc<Log>) -> Rc<Cluster> {
+    const OLD: usize = 0;
+    const NEW: usize = 1;
+    let cluster = Cluster::start(sim.clone(), Protocol::Iscsi, &[OLD, sim.index(DAEMONS), OLD], LUNS).await;
+    let hosts = [(VICTIM, pick(&sim, &[OLD, OLD, 2])), (SURVIVOR, NEW)].map(|(index, daemon)| {
+        let initiator = Initiator {
+            is_synchronous: false,
+            answers_pings: true,
+            acknowledges_early: false,
+            immediate_data: true,
+            initial_r2t: false,
+        };
+        let paths = vec![Path::new(Some(daemon), 1)];
+        Host { index, cluster: cluster.clone(), log: log.clone(), initiator, paths }
+    });
+    let (activities, commands) = Default::default();
+    let workload = Rc::new(Workload { sim, cluster: cluster.clone(), hosts, log, activities, commands });
+    let (sim, [victim, survivor]) = (&workload.sim, &workload.hosts);
+    victim.insist(0, 1, Request::TestUnitReady).await;
+    let registered = victim.insist(0, 0, Request::Persistent(Action::Register)).await.expect("a session");
+    survivor.insist(0, 0, Request::Persistent(Action::Register)).await;
+    cluster.limit(1, bandwidth(512 << sim.index(3)));
+    for _ in 0..sim.number(1..=3) {
+        workload.send_once(VICTIM, 0, 0, Request::Copy { from: sim.index(LUNS), to: 1, extents: 0..EXTENTS });
+    }
+    sleep(sim.ms(50..=3000)).await;
+    if sim.chance(500) {
+        workload.spawn(sim.ms(0..=100), async |it| it.cluster.stall(OLD, it.sim.ms(100..=5000)));
+    }
+    workload
+        .spawn(Duration::ZERO, async |it| it.cluster.replace_owner(0, NEW, it.sim.ms(10_000..=20_000)).await);
+    sleep(sim.ms(100..=1000)).await;
+    if sim.chance(500) {
+        survivor.retry(0, async |nexus| survivor.reset(nexus, Some(0)).await).await;
+    } else {
+        survivor
+            .retry(0, async |nexus| survivor.preempt_and_abort(nexus, 0, vec![registered.id]).await)
+            .await;
+    }
+    workload.settle().await;
     cluster
 }
 
