@@ -145,7 +145,12 @@ impl Librbd for OpenImage {
         len: u64,
         is_thick: bool,
     ) -> impl Future<Output = Result<(), Errno>> + Send + 'static + use<> {
-        noted(self.image.zero(offset, len, is_thick), self.space.clone())
+        let (request, open) = (self.image.zero(offset, len, is_thick), self.clone());
+        async move {
+            let result = request?.await;
+            open.space.note_change(&open.image, (offset, len), result);
+            result
+        }
     }
 
     async fn copy_up(&self, parts: &[Part]) -> Result<(), Errno> {
@@ -158,7 +163,9 @@ impl Librbd for OpenImage {
         let requests = Vec::from_iter(parts.iter().map(|part| self.image.copy_up(part.offset)));
         let mut result = Ok(());
         for request in requests {
-            result = result.and(noted(request, self.space.clone()).await);
+            let copied = async { request?.await }.await;
+            self.space.note_result(copied);
+            result = result.and(copied);
         }
         result
     }
@@ -170,16 +177,6 @@ impl Librbd for OpenImage {
     async fn extents_or_all(&self, offset: u64, len: u64) -> Vec<(u64, u64)> {
         self.image.extents_or_all(offset, len).await
     }
-}
-
-/// Awaits a change, and records its result for the state of the journal.
-async fn noted(
-    request: Result<impl Future<Output = Result<(), Errno>>, Errno>,
-    space: Arc<ImageSpace>,
-) -> Result<(), Errno> {
-    let result = request?.await;
-    space.note_result(result);
-    result
 }
 
 /// The real [`Osds`]. It holds no reference to the open image, so it cannot delay a close.

@@ -143,7 +143,7 @@ impl RbdBackend {
                     observer(has_succeeded);
                 }
             });
-            call(&open.image, queue, tracked(&open.space, token, observer))
+            call(&open.image, queue, tracked(open, token, range, observer))
         };
         match write::start(&self.open, &self.copy_ups, range, turn, queue, send) {
             Write::Refused => Submitted::Done(Err(BackendError::NoSpace)),
@@ -164,17 +164,18 @@ impl RbdBackend {
 /// Returns the token of a change or a flush, whose result goes to `observer` and to the state of the journal.
 #[inline]
 fn tracked(
-    space: &Arc<ImageSpace>,
+    open: &OpenImage,
     token: u64,
+    range: (u64, u64),
     observer: Option<impl FnOnce(bool) + Send + 'static>,
 ) -> Token {
-    let journaled = space.is_journaled().then(|| space.clone());
+    let journaled = open.space.is_journaled().then(|| open.clone());
     if observer.is_none() && journaled.is_none() {
         return token.into();
     }
     Token::observed(token, move |result| {
-        if let Some(space) = journaled {
-            space.note_result(result);
+        if let Some(open) = journaled {
+            open.space.note_change(&open.image, range, result);
         }
         if let Some(observer) = observer {
             observer(result.is_ok());
@@ -192,6 +193,11 @@ fn submitted(result: Result<(), SubmitError>) -> Submitted {
 
 impl Backend for RbdBackend {
     fn submit(&self, shard: &ShardContext, op: Primitive, token: u64) -> Submitted {
+        if matches!(op, Primitive::Read { offset, len } if self.open.space.awaits_replay(offset, len as u64))
+        {
+            // The read then waits for room outside the gate, as a write does.
+            return Submitted::Done(Err(BackendError::NoSpace));
+        }
         if let Primitive::Read { offset, len } = op
             && self.copy_ups.try_prepare(&self.open, Access::Read, (offset, len as u64)).is_err()
         {
@@ -230,8 +236,10 @@ impl Backend for RbdBackend {
                 let fence = self.stored.check_fence();
                 spawn(queue, token, async { fence.await.map(|()| None) })
             }
-            Primitive::Flush => submitted(image.flush(queue, tracked(&self.open.space, token, observer))),
-            Primitive::Mapped { offset, len } if image.rate_limit().is_some() => {
+            Primitive::Flush => submitted(image.flush(queue, tracked(&self.open, token, (0, 0), observer))),
+            Primitive::Mapped { offset, len }
+                if image.rate_limit().is_some() && !self.open.space.awaits_replay(offset, len) =>
+            {
                 let extents = self.deallocation(offset, len).query();
                 spawn(queue, token, async { extents.await.map(Some) })
             }
@@ -293,6 +301,9 @@ impl Backend for RbdBackend {
 
     fn extents(&self, offset: u64, len: u64) -> BackendFuture<Vec<(u64, u64)>> {
         let (image, fence) = (self.open.image.clone(), self.stored.check_fence());
+        if self.open.space.awaits_replay(offset, len) {
+            return Box::pin(std::future::ready(Ok(vec![(offset, len)])));
+        }
         Box::pin(async move {
             let (extents, fence) = tokio::join!(image.extents(offset, len), fence);
             fence.and(extents.map_err(|error| error.errno()))

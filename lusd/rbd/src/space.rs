@@ -3,6 +3,9 @@
 //! An entry of librbd's journal inherits the error of the entry before it (`journal::FutureImpl`). After one refused
 //! entry, every change fails until the image is reopened. Requests of other clients, such as the removal of a snapshot,
 //! add entries that this daemon does not see. So each full period ends with a reopen of the images with journaling.
+//!
+//! That reopen, or the next owner, replays the refused changes, even if their hosts have aborted them. Until then their
+//! blocks have no final content, so nothing may report it.
 
 use std::collections::HashMap;
 use std::pin::pin;
@@ -13,7 +16,9 @@ use std::time::Duration;
 
 use lus_map::{Code, HealthSubject};
 use lusd_block::full_pool::FullPoolWait;
-use lusd_ceph::{Errno, Features, Image, ImageHeader, Pool, PoolSpace, ProbeMark, Result};
+use lusd_ceph::{
+    Errno, Error, Features, Image, ImageHeader, Pool, PoolSpace, Preparation, ProbeMark, Result,
+};
 use lusd_common::health::HealthChecks;
 use tokio::sync::{Mutex, Notify};
 use tokio::time::Instant;
@@ -62,6 +67,7 @@ impl PoolSpaces {
             data_pool,
             is_journaled: AtomicBool::new(header.features.contains(Features::JOURNALING)),
             is_journal_stopped: AtomicBool::new(false),
+            refused: Default::default(),
             journal_stopped: Notify::new(),
             needs_reopen: AtomicBool::new(false),
         }))
@@ -155,6 +161,9 @@ pub struct ImageSpace {
     is_journaled: AtomicBool,
     /// True once the journal may have failed. It stays true.
     is_journal_stopped: AtomicBool,
+    /// The offset and length of each refused change, and its claim on the next snapshot. A stopped journal gets no new
+    /// changes, so they were all in flight at once.
+    refused: parking_lot::Mutex<Vec<((u64, u64), Preparation)>>,
     journal_stopped: Notify,
     needs_reopen: AtomicBool,
 }
@@ -234,6 +243,26 @@ impl ImageSpace {
         }
     }
 
+    /// Like [`Self::note_result`], for a change of the range with this offset and length.
+    pub(crate) fn note_change(
+        &self,
+        image: &Image,
+        range: (u64, u64),
+        result: std::result::Result<(), Errno>,
+    ) {
+        if result.is_err_and(is_no_space) && self.is_journaled() {
+            self.refused.lock().push((range, image.prepare_write()));
+        }
+        self.note_result(result);
+    }
+
+    /// Whether the replay of the journal may still change a part of this range.
+    #[inline]
+    pub(crate) fn awaits_replay(&self, offset: u64, len: u64) -> bool {
+        self.is_journal_stopped.load(Relaxed)
+            && self.refused.lock().iter().any(|((at, bytes), _)| offset < at + bytes && *at < offset + len)
+    }
+
     /// Records the image's current header. Journaling can be enabled while the image is open.
     pub fn note_header(&self, header: &ImageHeader) {
         if header.features.contains(Features::JOURNALING) {
@@ -249,10 +278,16 @@ impl ImageSpace {
     }
 
     /// Checks that there is room for a snapshot's object map. librbd would take the snapshot and mark its map as invalid.
+    /// A snapshot would also wait in vain for the changes that await their replay.
     ///
     /// # Errors
-    /// ENOSPC.
+    /// ENOSPC, or EAGAIN while the image waits only for its reopen.
     pub fn require_room_for_snapshot(&self) -> Result<()> {
+        if self.awaits_replay(0, u64::MAX) {
+            self.data_pool.require_room()?;
+            self.header_pool.require_room()?;
+            return Err(Error::Os { op: "rbd_snap_create", object: self.name.clone(), errno: Errno::EAGAIN });
+        }
         self.header_pool.require_room()
     }
 
