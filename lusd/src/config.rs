@@ -429,7 +429,7 @@ impl Config {
     pub fn native_paths(&self) -> lusd_native::Paths {
         let has =
             |path| options::list_words(self.settings.text(options::NATIVE_PATHS)).any(|word| word == path);
-        lusd_native::Paths { erasure: has("erasure"), ceph_21: has("ceph21") }
+        lusd_native::Paths { erasure: has("erasure") }
     }
 
     /// Copies the logging options from `early`, the configuration that was used to set up logging before the monitors'

@@ -11,6 +11,8 @@ import qa
 
 # The key of the native reads in `Counts`. The other keys are the reasons why librbd served a read.
 NATIVE = "native"
+# Longer than the time limit of a fence proof.
+PROOF_S = 60
 
 Counts = collections.Counter[str]
 Status = Mapping[str, Any]
@@ -83,11 +85,17 @@ class Meter:
         return bool(self._last)
 
 
+def _has_proof(status: Status) -> bool:
+    """Whether the proof at a daemon's start has ended. Daemons before 1.0.0-rc.2, which lack the counter `clock_skew`, run none."""
+    return "clock_skew" not in status["reads"]["librbd"] or any(proof["result"] != "not_run" for proof in status["fence_proofs"])
+
+
 @contextlib.contextmanager
 def expected(daemons: Daemons, say: Callable[[str], None], share: float = 0) -> Iterator[Meter]:
     """Requires that more than `share` of the block's reads are native, unless no daemon has native reads enabled.
 
     All daemons must be running at both ends of the block, and whenever the meter is sampled."""
+    qa.await_true("the daemons' first fence proofs have ended", lambda: all(map(_has_proof, enabled_statuses(daemons).values())), PROOF_S, pause=1)
     meter = Meter(lambda: enabled_statuses(daemons))
     is_enabled = meter.has_daemons
     yield meter

@@ -7,10 +7,11 @@ fn variable(name: &str) -> Option<String> {
     if cfg!(feature = "simulation") { std::env::var(name).ok() } else { None }
 }
 
-/// Returns the features that an OSD has offered, with the bit that `LUS_TEST_FEATURE_OF_OSD_<ID>` names.
-pub(crate) fn features(osd: OsdId, offered: u64) -> u64 {
-    let bit = variable(&format!("LUS_TEST_FEATURE_OF_OSD_{osd}")).and_then(|bit| bit.parse().ok());
-    offered | bit.and_then(|bit| 1u64.checked_shl(bit)).unwrap_or(0)
+/// Returns an OSD's version, followed by the text of the file with its ID in the directory `LUS_TEST_OSD_VERSIONS`.
+pub(crate) fn version(osd: OsdId, reported: String) -> String {
+    let added = variable("LUS_TEST_OSD_VERSIONS")
+        .and_then(|dir| std::fs::read_to_string(format!("{dir}/{osd}")).ok());
+    reported + &added.unwrap_or_default()
 }
 
 /// Whether connections name the data client's address last, so that no fence covers them.

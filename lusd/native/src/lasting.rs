@@ -26,6 +26,7 @@ impl Service {
             Some(error) if diagnostics.is_cluster_unsupported => {
                 [(Reason::NoMap.name(), error.clone())].into()
             }
+            _ if self.clocks.check() == Err(Reason::ClockSkew) => [describe(&Reason::ClockSkew)].into(),
             _ => diagnostics.lasting.iter().map(describe).chain(unproven).collect(),
         }
     }

@@ -12,11 +12,12 @@
 //!   which errors a host sees.
 //! * No read waits for a connection, a map or a ticket.
 //! * A read is sent with a map that is at least as new as that of every write to its range.
-//! * An OSD of an unknown release gets reads only after a proof that its blocklist covers native connections.
+//! * An OSD gets reads only after this daemon has proven that the blocklist of its version covers native connections.
 //! * A read that is merely slow stays with its OSD, except for the few that test whether reads are being lost.
 //! * Each read is counted once: as native, or under the [`Reason`] for which librbd served it.
 #![forbid(unsafe_code)]
 
+mod clocks;
 mod counters;
 mod health;
 mod hooks;

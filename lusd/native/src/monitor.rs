@@ -58,6 +58,9 @@ pub trait SettingsSource: Send + Sync {
     /// Reads the daemon's cephx key.
     fn key(&self) -> impl Future<Output = Result<Key, String>> + Send;
 
+    /// Asks the cluster whether it has the health check `MON_CLOCK_SKEW`, muted or not.
+    fn has_clock_skew(&self) -> impl Future<Output = Result<bool, String>> + Send;
+
     /// Asks the cluster for the msgr2 addresses of its monitors.
     fn monitors(&self) -> impl Future<Output = Result<Vec<EntityAddress>, String>> + Send;
 }
@@ -110,7 +113,7 @@ impl SessionError {
 
 impl Service {
     /// Keeps a monitor session for as long as native reads are enabled. Never returns.
-    pub(crate) async fn follow_monitors(&self, source: impl SettingsSource) {
+    pub(crate) async fn follow_monitors(&self, source: &impl SettingsSource) {
         let mut switch = self.switch.subscribe();
         let mut follower = Follower { service: self, source, untried: Vec::new(), identity: None, newest: 0 };
         while switch.wait_for(|enabled| *enabled).await.is_ok() {
@@ -132,7 +135,7 @@ impl Service {
 /// The state that outlives a session.
 struct Follower<'a, S> {
     service: &'a Service,
-    source: S,
+    source: &'a S,
     /// The monitors to try next. When none is left, librados is asked for the current list.
     untried: Vec<EntityAddress>,
     /// The global ID and the ticket that proves it.

@@ -1,12 +1,12 @@
 //! The fence proof: a test of whether an OSD's blocklist covers native connections, which Ceph does not promise.
 //!
 //! ```text
-//!   shard ──a read for an OSD with unknown features──► Release ◄──verdict── proof task ──► probe
-//!                                                                               └──► stored verdicts of all daemons
+//!   the daemon's start, or a shard's first read for an OSD process ──► lookup of its version ──► Release
+//!   Release ──no verdict, a day old, or an OSD has restarted──► proof task ──► probe
 //! ```
 //!
-//! No read is native before the stored verdict has been read. No read waits for that or for a proof, and the proof has its
-//! own task and connections.
+//! Nothing is stored, so each daemon trusts only its own proofs. No read waits for a lookup or a proof, and the proof has
+//! its own client and connections.
 
 mod probe;
 mod release;
@@ -16,21 +16,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lusd_common::clock;
+use lusd_rados::address::EntityAddress;
+use lusd_rados::pg::OsdId;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
-use tokio::time::timeout;
-use tracing::debug;
 
 pub use self::release::Proof;
 pub(crate) use self::release::{Obstacle, Release};
+use crate::counters::Reason;
+use crate::hooks;
 use crate::service::{Client, ObjectRead, Service};
 
-/// Interval at which the stored verdicts are read again, because another daemon may have changed them.
-const REFRESH: Duration = Duration::from_secs(60);
-/// Time limit for reading or writing a stored verdict.
-const STORE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum number of feature sets. A cluster has one for each release of its OSDs.
-const RELEASES_MAX: usize = 32;
+/// Delay after a failed lookup.
+const LOOKUP_RETRY: Duration = Duration::from_secs(5);
 
 /// The result of a conclusive proof.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -41,7 +39,7 @@ pub struct Verdict {
     pub detail: String,
 }
 
-/// The object that a proof reads. It is taken from a host's read, so the daemon's caps cover it.
+/// The object that a proof reads. It is the map's object or that of a host's read, so the daemon's caps cover it.
 #[derive(Clone, Debug)]
 pub struct Target {
     /// The pool's ID.
@@ -66,22 +64,20 @@ pub trait ProofBackend: Send + Sync {
     /// Connects a librados client that nothing else uses.
     fn connect(&self) -> impl Future<Output = Result<Self::Client, String>> + Send;
 
-    /// Reads the verdict that any daemon has stored for these feature bits. A failure takes precedence over a pass.
-    fn load(&self, features: u64) -> impl Future<Output = Result<Option<Verdict>, String>> + Send;
+    /// Returns the object for the proof at the daemon's start.
+    fn first_target(&self) -> impl Future<Output = Result<Target, String>> + Send;
 
-    /// Stores a verdict. Only with `replaces` does it remove the opposite one.
-    fn store(
-        &self,
-        features: u64,
-        verdict: &Verdict,
-        replaces: bool,
-    ) -> impl Future<Output = Result<(), String>> + Send;
+    /// Asks the monitors for the version that an OSD has reported at its last start.
+    fn version(&self, osd: OsdId) -> impl Future<Output = Result<String, String>> + Send;
 }
 
 /// The throwaway client of one proof. A proof has no way to blocklist any other address.
 pub trait TrialClient: Send + Sync {
     /// Returns the client's identity, made in the same way as that of a data client.
     fn identity(&self) -> Arc<Client>;
+
+    /// Like [`ProofBackend::version`]. A call that hangs then delays nothing but this client.
+    fn version(&self, osd: OsdId) -> impl Future<Output = Result<String, String>> + Send;
 
     /// Reads `target` through librados, which then has its own connection to the OSD. The object may be absent.
     fn read(&self, target: &Target) -> impl Future<Output = Result<(), String>> + Send;
@@ -93,42 +89,83 @@ pub trait TrialClient: Send + Sync {
     fn is_blocklisted(&self) -> impl Future<Output = Result<bool, String>> + Send;
 }
 
+/// The newest process of one OSD that this daemon has met.
+struct Osd {
+    /// Changes with each start of the OSD.
+    address: EntityAddress,
+    /// An object on the OSD, until its version is known.
+    unidentified: Option<Target>,
+    has_lookup_failed: bool,
+    /// While the process is unidentified, the release of its predecessor.
+    release: Option<Arc<Release>>,
+}
+
 /// The proofs of one daemon.
 #[derive(Default)]
 pub(crate) struct Proofs {
-    releases: Mutex<BTreeMap<u64, Arc<Release>>>,
+    osds: Mutex<BTreeMap<OsdId, Osd>>,
     /// The calls of [`Service::prove`] that wait for the next round.
     requests: Mutex<Vec<oneshot::Sender<Vec<Proof>>>>,
-    /// Starts a round of the proof task.
-    wake: Arc<Notify>,
+    wake_lookups: Notify,
+    wake_proofs: Arc<Notify>,
 }
 
 impl Proofs {
-    /// Returns the release of the OSD to which `read` is the first read of a connection. Returns `None` instead of waiting
-    /// for a lock, and for too many releases.
-    pub(crate) fn release(&self, features: u64, read: &ObjectRead<'_>) -> Option<Arc<Release>> {
-        let mut releases = self.releases.try_lock()?;
-        if let Some(release) = releases.get(&features) {
-            release.offer_target(read);
-            return Some(release.clone());
+    /// Returns the release of the OSD to which `read` is the first read of a connection. Never waits for a lock.
+    pub(crate) fn release(
+        &self,
+        id: OsdId,
+        address: EntityAddress,
+        read: &ObjectRead<'_>,
+    ) -> Result<Arc<Release>, Reason> {
+        let mut osds = self.osds.try_lock().ok_or(Reason::NotConnected)?;
+        match self.meet(&mut osds, id, address, || Target::of(read)) {
+            Osd { unidentified: None, release: Some(release), .. } => {
+                release.offer_target(read);
+                Ok(release.clone())
+            }
+            Osd { has_lookup_failed: true, .. } => Err(Reason::OsdUnreachable),
+            _ => Err(Reason::NotConnected),
         }
-        if releases.len() >= RELEASES_MAX {
-            return None;
-        }
-        let release = Arc::new(Release::new(features, Target::of(read), self.wake.clone()));
-        releases.insert(features, release.clone());
-        self.wake.notify_one();
-        Some(release)
     }
 
-    fn all(&self) -> Vec<Arc<Release>> {
-        self.releases.lock().values().cloned().collect()
+    /// Returns the entry of an OSD process, and has a new one looked up.
+    fn meet<'a>(
+        &self,
+        osds: &'a mut BTreeMap<OsdId, Osd>,
+        id: OsdId,
+        address: EntityAddress,
+        target: impl FnOnce() -> Target,
+    ) -> &'a Osd {
+        if osds.get(&id).is_none_or(|osd| osd.address != address) {
+            let release = osds.remove(&id).and_then(|former| former.release);
+            osds.insert(id, Osd { address, unidentified: Some(target()), has_lookup_failed: false, release });
+            self.wake_lookups.notify_one();
+        }
+        &osds[&id]
+    }
+
+    /// Records the version of an OSD process, or with `None` that its lookup has failed.
+    fn identify(&self, id: OsdId, address: EntityAddress, version: Option<String>) {
+        let mut osds = self.osds.lock();
+        let mut releases = osds.values().filter_map(|osd| osd.release.as_ref());
+        let known = releases.find(|release| Some(&release.version) == version.as_ref()).cloned();
+        let Some(osd) = osds.get_mut(&id).filter(|osd| osd.address == address) else { return };
+        osd.has_lookup_failed = version.is_none();
+        let Some(version) = version else { return };
+        let Some(target) = osd.unidentified.take() else { return };
+        let release = known.inspect(|release| {
+            if osd.release.is_some() {
+                release.note_restart();
+            }
+        });
+        osd.release =
+            Some(release.unwrap_or_else(|| Release::new(version, target, self.wake_proofs.clone())));
     }
 }
 
 impl Service {
-    /// Repeats the proof for each set of feature bits that reads have met, also for those of known releases. A conclusive
-    /// result replaces the stored one.
+    /// Repeats the proof for each version of the OSDs that this daemon has met.
     pub async fn prove(&self) -> Vec<Proof> {
         let (sender, results) = oneshot::channel();
         {
@@ -136,67 +173,90 @@ impl Service {
             requests.retain(|request| !request.is_closed());
             requests.push(sender);
         }
-        self.proofs.wake.notify_one();
+        self.proofs.wake_proofs.notify_one();
         results.await.unwrap_or_default()
     }
 
-    /// Returns the state of the proof for each set of feature bits that reads have met.
+    /// Returns the releases of the OSDs that this daemon has met, without those that are known to have stopped.
+    fn releases(&self) -> Vec<Arc<Release>> {
+        let (view, osds) = (self.view.borrow().clone(), self.proofs.osds.lock());
+        let running = osds.iter().filter(|(id, osd)| {
+            view.as_ref().is_none_or(|view| view.map.osd_address(**id) == Some(osd.address))
+        });
+        let releases = running.filter_map(|(_, osd)| osd.release.as_ref());
+        BTreeMap::from_iter(releases.map(|it| (&it.version, it))).into_values().cloned().collect()
+    }
+
+    /// Returns the state of the proof for each version of the OSDs that this daemon has met.
     pub(crate) fn proof_states(&self) -> Vec<Proof> {
-        self.proofs.all().iter().map(|release| release.proof(self.paths())).collect()
+        self.releases().iter().map(|release| release.proof()).collect()
     }
 
-    /// Returns the reason why recent reads were not sent to some OSDs, if it still applies. A fault comes first.
+    /// Returns the reason why some OSDs get no native reads. A fault comes first.
     pub(crate) fn proof_obstacle(&self) -> Option<Obstacle> {
-        let (paths, now) = (self.paths(), clock::now());
-        self.proofs.all().iter().filter_map(|it| it.obstacle(paths, now)).max_by_key(|it| it.is_fault)
+        self.releases().iter().filter_map(|it| it.obstacle(clock::now())).max_by_key(|it| it.is_fault)
     }
 
-    /// Runs the proofs that reads or the administrator ask for, one at a time. Never returns.
+    /// Looks up OSDs and runs proofs. Never returns.
     pub(crate) async fn run_proofs(&self, backend: impl ProofBackend) {
+        tokio::join!(self.meet_first_osd(&backend), self.look_up(&backend), self.prove_when_due(&backend));
+    }
+
+    /// Starts the first proof without a host's read, which would often be the first after a failover. If that fails, reads
+    /// start the proof.
+    async fn meet_first_osd(&self, backend: &impl ProofBackend) -> Option<()> {
+        let view = self.view.subscribe().wait_for(Option::is_some).await.ok()?.clone()?;
+        let target = backend.first_target().await.ok()?;
+        let id = self.primary_of(target.pool, &target.namespace, &target.name)?;
+        self.proofs.meet(&mut self.proofs.osds.lock(), id, view.map.osd_address(id)?, || target);
+        Some(())
+    }
+
+    /// Asks for the versions of new OSD processes. A lookup has no timeout, so at most one waits for the monitors.
+    async fn look_up(&self, backend: &impl ProofBackend) {
         loop {
-            tokio::select! {
-                () = self.proofs.wake.notified() => {}
-                () = tokio::time::sleep(REFRESH) => {}
+            let new = Vec::from_iter(
+                self.proofs
+                    .osds
+                    .lock()
+                    .iter()
+                    .filter(|(_, it)| it.unidentified.is_some())
+                    .map(|(id, it)| (*id, it.address)),
+            );
+            let mut has_failed = false;
+            for (id, address) in new {
+                let version =
+                    backend.version(id).await.map(|it| hooks::version(id, it)).inspect_err(|error| {
+                        self.diagnostics.lock().last_osd_error =
+                            Some(format!("osd.{id}: cannot look up its version: {error}"));
+                    });
+                has_failed |= version.is_err();
+                self.proofs.identify(id, address, version.ok());
             }
+            tokio::select! {
+                () = self.proofs.wake_lookups.notified() => {}
+                () = tokio::time::sleep(LOOKUP_RETRY), if has_failed => {}
+            }
+        }
+    }
+
+    /// Runs the proofs that are due or that the administrator asks for, one at a time.
+    async fn prove_when_due(&self, backend: &impl ProofBackend) {
+        loop {
+            self.proofs.wake_proofs.notified().await;
             let mut requests = std::mem::take(&mut *self.proofs.requests.lock());
             requests.retain(|request| !request.is_closed());
-            let (is_requested, mut results) = (!requests.is_empty(), Vec::new());
-            for release in self.proofs.all() {
-                let loaded = synchronize(&backend, &release).await;
-                if !is_requested && !release.is_due(self.paths()) {
-                    continue;
+            let mut results = Vec::new();
+            for release in self.releases() {
+                if let Some(target) = release.begin(!requests.is_empty()) {
+                    results.push(
+                        release.finish(probe::run(self, backend, &release, &target).await, clock::now()),
+                    );
                 }
-                let outcome = match loaded {
-                    Ok(()) => probe::run(self, &backend, release.features, &release.target()).await,
-                    Err(error) => Err(probe::Inconclusive { error, has_blocklisted: false }),
-                };
-                results.push(release.finish(outcome, is_requested, clock::now()));
-                // After an error, the next round stores the verdict.
-                let _ = synchronize(&backend, &release).await;
             }
             for request in requests {
                 let _ = request.send(results.clone());
             }
-        }
-    }
-}
-
-/// Stores this daemon's verdict if it is new, and adopts the stored one.
-async fn synchronize(backend: &impl ProofBackend, release: &Release) -> Result<(), String> {
-    let exchange = async {
-        if let Some((verdict, replaces)) = release.unstored() {
-            backend.store(release.features, &verdict, replaces).await?;
-        }
-        backend.load(release.features).await
-    };
-    match timeout(STORE_TIMEOUT, exchange).await.unwrap_or_else(|_| Err("timed out".to_owned())) {
-        Ok(stored) => {
-            release.adopt(stored);
-            Ok(())
-        }
-        Err(error) => {
-            debug!(%error, "cannot access the stored fence proofs");
-            Err(format!("cannot access the stored proofs: {error}"))
         }
     }
 }

@@ -18,6 +18,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tracing::info;
 
+use crate::clocks::Clocks;
 use crate::counters::{Counts, Reason, ShardCounters};
 use crate::monitor::{Settings, SettingsSource};
 use crate::proof::{Proof, ProofBackend, Proofs};
@@ -75,8 +76,6 @@ impl Client {
 pub struct Paths {
     /// Reads from erasure-coded pools.
     pub erasure: bool,
-    /// Reads from OSDs of Ceph 21 without a fence proof.
-    pub ceph_21: bool,
 }
 
 /// A read of one object.
@@ -150,7 +149,7 @@ pub struct Status {
     pub last_osd_error: Option<String>,
     /// The pools whose reads stay with librbd, each with the reason.
     pub unsupported_pools: Vec<(i64, String)>,
-    /// The fence proof for each set of feature bits that reads have met.
+    /// The fence proof for each version of the OSDs that the daemon has met.
     pub proofs: Vec<Proof>,
 }
 
@@ -174,7 +173,7 @@ pub struct Service {
     /// A copy of `switch` that the data path can read without a lock.
     enabled: AtomicBool,
     reads_erasure: AtomicBool,
-    reads_ceph_21: AtomicBool,
+    pub(crate) clocks: Clocks,
     pub(crate) proofs: Proofs,
     pub(crate) switch: watch::Sender<bool>,
     /// `None` while there is no working monitor session.
@@ -200,7 +199,7 @@ impl Service {
         Arc::new(Self {
             enabled: AtomicBool::new(enabled),
             reads_erasure: AtomicBool::new(false),
-            reads_ceph_21: AtomicBool::new(false),
+            clocks: Clocks::default(),
             proofs: Proofs::default(),
             switch: watch::Sender::new(enabled),
             view: watch::Sender::new(None),
@@ -223,7 +222,8 @@ impl Service {
         health_checks: Arc<HealthChecks>,
     ) {
         tokio::join!(
-            self.follow_monitors(source),
+            self.follow_monitors(&source),
+            self.follow_clocks(&source),
             self.recent_writes.confirm(|| self.newest_epoch()),
             self.run_proofs(proofs),
             self.sample_lasting_reasons(),
@@ -253,13 +253,12 @@ impl Service {
     /// Returns the optional paths that are enabled. None is at first.
     #[inline]
     pub fn paths(&self) -> Paths {
-        Paths { erasure: self.reads_erasure.load(Relaxed), ceph_21: self.reads_ceph_21.load(Relaxed) }
+        Paths { erasure: self.reads_erasure.load(Relaxed) }
     }
 
     /// Selects the optional paths for all later reads.
     pub fn set_paths(&self, paths: Paths) {
         self.reads_erasure.store(paths.erasure, Relaxed);
-        self.reads_ceph_21.store(paths.ceph_21, Relaxed);
         let view = self.view.borrow().clone();
         if let Some(view) = view {
             self.forget_supported_pools(&view.map);

@@ -79,6 +79,7 @@ impl Driver {
     pub(crate) fn read(self: &Rc<Self>, read: &ObjectRead<'_>, request: Request) -> Result<(), Reason> {
         let mut routes = self.routes.borrow_mut();
         let routes = routes.as_mut().filter(|_| self.service.has_map()).ok_or(Reason::NoMap)?;
+        self.service.clocks.check()?;
         if routes.epoch() < read.min_epoch.max(self.osd_epoch.get()) {
             return Err(Reason::OldMap);
         }

@@ -18,9 +18,3 @@ pub const REQUIRED: u64 = SERVER_LUMINOUS | MON_STATEFUL_SUB | MSG_ADDR2;
 /// pools in version 33, which this crate cannot decode.
 const SERVER_UMBRELLA: u64 = 1 << 52;
 const _: () = assert!(SUPPORTED & SERVER_UMBRELLA == 0);
-
-/// Returns whether an OSD that offers these features is of Ceph 20 or older or, with `accepts_ceph_21`, of Ceph 21.
-#[must_use]
-pub const fn is_accepted_release(offered: u64, accepts_ceph_21: bool) -> bool {
-    offered & !(SUPPORTED | if accepts_ceph_21 { SERVER_UMBRELLA } else { 0 }) == 0
-}

@@ -222,10 +222,10 @@ fn downgrade_from_secure_to_crc_mode_is_refused() {
     }
 }
 
-/// Imitates Ceph 21 by setting its feature bit in the OSD's SERVER_IDENT frame. This proves the switch, not the fence.
+/// Imitates Ceph 21 by setting its feature bit in the OSD's SERVER_IDENT frame.
 #[test]
-fn osd_with_the_feature_of_ceph_21_answers_reads_but_is_accepted_only_on_request() {
-    let accepted = |bit: Option<u32>| {
+fn osd_with_the_feature_of_ceph_21_answers_reads() {
+    let offers_more = |bit: Option<u32>| {
         let events = replay(CEPH20_CRC, usize::MAX, |connection, frame| {
             const SERVER_IDENT: [u8; 2] = [9, 1];
             if let Some(bit) = bit.filter(|_| connection == 3 && frame.starts_with(&SERVER_IDENT)) {
@@ -238,9 +238,9 @@ fn osd_with_the_feature_of_ceph_21_answers_reads_but_is_accepted_only_on_request
         })
         .unwrap();
         assert_eq!(events.osd, whole(CEPH20_CRC).osd);
-        [false, true].map(|ceph_21| features::is_accepted_release(events.osd_features.unwrap(), ceph_21))
+        events.osd_features.unwrap() & !features::SUPPORTED
     };
-    assert_eq!([None, Some(52), Some(53)].map(accepted), [[true, true], [false, true], [false, false]]);
+    assert_eq!([None, Some(52), Some(53)].map(offers_more), [0, 1 << 52, 1 << 53]);
 }
 
 #[test]

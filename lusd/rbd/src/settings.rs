@@ -77,6 +77,13 @@ impl SettingsSource for LibradosSettings {
         Err(format!("cannot open any keyring of {search_path}"))
     }
 
+    async fn has_clock_skew(&self) -> Result<bool, String> {
+        let health = self.0.mon_command(r#"{"prefix":"health","format":"json"}"#).await;
+        let (json, _) = health.map_err(|error| error.to_string())?;
+        let health: Value = serde_json::from_slice(&json).map_err(|error| error.to_string())?;
+        Ok(health["checks"].get("MON_CLOCK_SKEW").is_some())
+    }
+
     async fn monitors(&self) -> Result<Vec<EntityAddress>, String> {
         let dump = self.0.mon_command(r#"{"prefix":"mon dump","format":"json"}"#).await;
         let (json, _) = dump.map_err(|error| format!("cannot list the monitors: {error}"))?;

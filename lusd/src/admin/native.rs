@@ -27,7 +27,7 @@ pub(super) async fn prove(service: &Service) -> Result<Value, CommandError> {
 }
 
 fn describe(proofs: &[Proof]) -> Value {
-    let describe = |Proof { features, result, detail }: &Proof| json!({"osd_features": format!("{features:#018x}"), "result": result, "detail": detail});
+    let describe = |Proof { version, features, result, detail }: &Proof| json!({"osd_version": version, "osd_features": format!("{features:#018x}"), "result": result, "detail": detail});
     proofs.iter().map(describe).collect()
 }
 

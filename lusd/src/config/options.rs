@@ -176,8 +176,8 @@ pub const OPTIONS: &[OptionSpec] = &[
         NATIVE_PATHS,
         Kind::Choices(&["erasure", "ceph21"]),
         "erasure",
-        "use native reads also for erasure-coded pools (erasure), and for OSDs of Ceph 21 without a proof of their \
-         fence (ceph21); the admin socket can change this while the daemon runs",
+        "use native reads also for erasure-coded pools (erasure); ceph21 has no effect; \
+         the admin socket can change this while the daemon runs",
     ),
     row("lus_data_memory", Kind::Bytes(8 * MI, 1 << 44), "1G", "maximum I/O buffer memory of the daemon"),
     row(

@@ -41,7 +41,8 @@ OF_CLUSTER = (
     Figure("blocklist, lasting entries", noise=2, event="crash", rate_max=3),
     Figure("blocklist, brief entries", noise=4),
     Figure("OSD map bytes", is_bytes=True, noise=4 * KIB, event="crash", rate_max=200),
-    Figure("OSD epochs for the blocklist", noise=4, event="restart", rate_max=5),
+    # Two of them are the fence proof's.
+    Figure("OSD epochs for the blocklist", noise=4, event="restart", rate_max=7),
     Figure("OSD epochs for snapshots", noise=20, event="snapshot", rate_max=5),
     # Ceph's own. LUS must cause none of them.
     Figure("OSD epochs for other reasons", noise=10, event="Ceph fault", rate_max=20),

@@ -8,6 +8,7 @@
 
 use std::fmt::Display;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use lusd_completion::Errno;
@@ -17,7 +18,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use super::{ProofBackend, Target, TrialClient, Verdict};
+use super::{ProofBackend, Release, Target, TrialClient, Verdict};
 use crate::service::{Client, ClusterView, ObjectRead, Service, random};
 use crate::{hooks, shard};
 
@@ -38,15 +39,15 @@ pub(super) struct Inconclusive {
     pub(super) has_blocklisted: bool,
 }
 
-/// Tests the primary OSD of `target`, provided that it offers `features`.
+/// Tests the primary OSD of `target`, provided that it is of this `release`.
 pub(super) async fn run(
     service: &Service,
     backend: &impl ProofBackend,
-    features: u64,
+    release: &Release,
     target: &Target,
 ) -> Result<Verdict, Inconclusive> {
     let mut probe =
-        Probe { service, features, target, step: String::new(), has_blocklisted: false, tid: FIRST_TID };
+        Probe { service, release, target, step: String::new(), has_blocklisted: false, tid: FIRST_TID };
     let result =
         timeout(TIME_LIMIT, probe.run(backend)).await.unwrap_or_else(|_| Err("timed out".to_owned()));
     result.map_err(|error| Inconclusive {
@@ -57,7 +58,7 @@ pub(super) async fn run(
 
 struct Probe<'a> {
     service: &'a Service,
-    features: u64,
+    release: &'a Release,
     target: &'a Target,
     /// The current step, for the error message.
     step: String,
@@ -67,6 +68,9 @@ struct Probe<'a> {
 
 impl<'a> Probe<'a> {
     async fn run(&mut self, backend: &impl ProofBackend) -> Result<Verdict, String> {
+        // Without a monitor session, a new client would only hang.
+        self.step = "waiting for the OSD map".to_owned();
+        self.view(0).await?;
         self.step = "connecting a throwaway client".to_owned();
         let trial = backend.connect().await?;
         let client = trial.identity();
@@ -77,6 +81,10 @@ impl<'a> Probe<'a> {
         self.step = format!("reading from osd.{osd} before the fence");
         let mut first = self.connect(&view, &client, osd, 0).await?;
         let mut second = self.connect(&view, &client, osd, 1).await?;
+        if trial.version(osd).await.map(|version| hooks::version(osd, version))? != self.release.version {
+            return Err("this OSD is of another version".to_owned());
+        }
+        self.release.features.store(first.session.peer_features().unwrap_or(0), Relaxed);
         trial.read(self.target).await?;
         // As on a shard, only a replicated pool gets sparse reads.
         let is_sparse = before.shard.is_none();
@@ -164,10 +172,7 @@ impl<'a> Probe<'a> {
         stream.set_nodelay(true).map_err(text)?;
         let mut link = Link { stream, session };
         link.exchange(|event| (event == Event::Ready).then_some(())).await?;
-        match link.session.peer_features().map(|offered| hooks::features(osd, offered)) {
-            Some(offered) if offered == self.features => Ok(link),
-            _ => Err("this OSD is of another release".to_owned()),
-        }
+        Ok(link)
     }
 
     /// Returns true if the OSD executes the read, and false if it refuses the client as blocklisted.

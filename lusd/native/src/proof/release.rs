@@ -1,41 +1,42 @@
-//! The state of the fence proof for the OSDs that offer one set of feature bits, and the schedule of its retries.
+//! The state of the fence proof for the OSDs of one version, and its schedule.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicU8;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::{Duration, Instant};
 
 use lusd_common::backoff::Backoff;
-use lusd_rados::features::is_accepted_release;
+use lusd_common::clock;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tracing::{info, warn};
 
 use super::probe::Inconclusive;
 use super::{Target, Verdict};
+use crate::counters::Reason;
 use crate::lasting::SHOWN_FOR;
-use crate::service::{ObjectRead, Paths};
+use crate::service::ObjectRead;
 
+/// The age of a verdict at which the next read has the proof repeated.
+const REPEAT: Duration = Duration::from_secs(24 * 3600);
+/// The same, if an OSD has restarted since. Each proof costs two OSD map epochs, and a cluster may restart thousands of OSDs.
+const REPEAT_AFTER_RESTART: Duration = Duration::from_secs(600);
 /// Delay after an inconclusive proof.
 const RETRY: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(300));
 /// Inconclusive proofs in a row after which health warns: about a minute of retries.
 const INCONCLUSIVE_BEFORE_WARNING: u32 = 5;
-/// Inconclusive proofs that may blocklist a client before [`SLOW_RETRY`] applies. Each costs two OSD map epochs.
+/// Inconclusive proofs that may blocklist a client before [`SLOW_RETRY`] applies.
 const BLOCKLISTINGS_MAX: u32 = 3;
-const SLOW_RETRY: Duration = Duration::from_secs(24 * 3600);
-
-const UNPROVEN: u8 = 0;
-const PASSED: u8 = 1;
-const FAILED: u8 = 2;
-/// The stored verdict has not been read yet. It may be a failure, so even a known release is not admitted.
-const UNLOADED: u8 = 3;
+const SLOW_RETRY: Duration = Duration::from_secs(3600);
 
 /// The state or the result of a proof, for the admin socket.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Proof {
-    /// The feature bits of the OSDs.
+    /// The version of the OSDs.
+    pub version: String,
+    /// Their feature bits, or 0 if no proof has reached one of them.
     pub features: u64,
-    /// `passed`, `failed`, `inconclusive`, `not_run` or `not_needed`.
+    /// `passed`, `failed`, `inconclusive` or `not_run`.
     pub result: &'static str,
     /// The observation or the error.
     pub detail: Option<String>,
@@ -48,22 +49,26 @@ pub(crate) struct Obstacle {
     pub(crate) is_fault: bool,
 }
 
-/// The OSDs that offer one set of feature bits. Each connection to one of them holds a reference.
+/// The OSDs of one version. Each connection to one of them holds a reference.
 pub(crate) struct Release {
-    pub(super) features: u64,
+    pub(super) version: String,
+    pub(super) features: AtomicU64,
     /// A summary of `State::verdict` that the data path can read without a lock.
-    verdict: AtomicU8,
+    has_passed: AtomicBool,
+    /// After a pass, the seconds from `created` until the next proof is due. Otherwise 0.
+    quiet_s: AtomicU64,
+    created: Instant,
     state: Mutex<State>,
     wake: Arc<Notify>,
 }
 
 struct State {
-    verdict: Option<Verdict>,
-    /// Set while the verdict is not stored. True if it replaces the stored one.
-    unstored: Option<bool>,
+    verdict: Option<(Verdict, Instant)>,
     target: Target,
-    /// Whether a read has asked for a proof.
-    is_due: bool,
+    /// Whether a proof is waiting for its turn, or running.
+    is_wanted: bool,
+    /// Whether an OSD has restarted since the last proof began.
+    has_restarted: bool,
     /// When a read was last left to librbd because of this release.
     refused_at: Option<Instant>,
     retries: Option<Retries>,
@@ -78,34 +83,63 @@ struct Retries {
     not_before: Instant,
 }
 
+impl State {
+    /// Returns when the next proof is due, unless the first has yet to end.
+    fn due(&self) -> Option<Instant> {
+        let repeat = if self.has_restarted { REPEAT_AFTER_RESTART } else { REPEAT };
+        self.retries.as_ref().map(|it| it.not_before).or(self.verdict.as_ref().map(|(_, at)| *at + repeat))
+    }
+}
+
 impl Release {
-    pub(super) fn new(features: u64, target: Target, wake: Arc<Notify>) -> Self {
-        let state =
-            State { verdict: None, unstored: None, target, is_due: false, refused_at: None, retries: None };
-        Self { features, verdict: AtomicU8::new(UNLOADED), state: Mutex::new(state), wake }
+    /// Creates a release, and asks for its first proof.
+    pub(super) fn new(version: String, target: Target, wake: Arc<Notify>) -> Arc<Self> {
+        wake.notify_one();
+        let state = State {
+            verdict: None,
+            target,
+            is_wanted: true,
+            has_restarted: false,
+            refused_at: None,
+            retries: None,
+        };
+        let (features, has_passed, quiet_s) = Default::default();
+        Arc::new(Self {
+            version,
+            features,
+            has_passed,
+            quiet_s,
+            created: clock::now(),
+            state: Mutex::new(state),
+            wake,
+        })
     }
 
-    /// Whether these OSDs get native reads. A failed proof overrides the list of known releases.
+    /// Decides whether `read` may be native, and asks for a proof with its object if one is due. Never waits for a lock.
     #[inline]
-    pub(crate) fn admits(&self, paths: Paths) -> bool {
-        let verdict = self.verdict.load(Relaxed);
-        verdict == PASSED || (verdict == UNPROVEN && is_accepted_release(self.features, paths.ceph_21))
-    }
-
-    /// Whether this daemon knows if a verdict is stored.
-    pub(crate) fn is_loaded(&self) -> bool {
-        self.verdict.load(Relaxed) != UNLOADED
-    }
-
-    /// Records a read that was not admitted, and asks for a proof with its object if one is due. Never waits for a lock.
-    pub(crate) fn note_refusal(&self, read: &ObjectRead<'_>, now: Instant) {
-        let Some(mut state) = self.state.try_lock() else { return };
-        state.refused_at = Some(now);
-        let may_retry = state.retries.as_ref().is_none_or(|retries| retries.not_before <= now);
-        if state.verdict.is_none() && !state.is_due && may_retry {
-            (state.target, state.is_due) = (Target::of(read), true);
-            self.wake.notify_one();
+    pub(crate) fn admit(&self, read: &ObjectRead<'_>, now: Instant) -> Result<(), Reason> {
+        if now.saturating_duration_since(self.created).as_secs() < self.quiet_s.load(Relaxed) {
+            return Ok(());
         }
+        self.admit_slowly(read, now)
+    }
+
+    #[cold]
+    fn admit_slowly(&self, read: &ObjectRead<'_>, now: Instant) -> Result<(), Reason> {
+        let (has_passed, mut reason) = (self.has_passed.load(Relaxed), Reason::NotConnected);
+        if let Some(mut state) = self.state.try_lock() {
+            let due = state.due();
+            if due.is_none_or(|due| due <= now) {
+                if !std::mem::replace(&mut state.is_wanted, true) {
+                    state.target = Target::of(read);
+                }
+                self.wake.notify_one();
+            }
+            if due.is_some() && !has_passed {
+                (state.refused_at, reason) = (Some(now), Reason::OsdUnsupported);
+            }
+        }
+        if has_passed { Ok(()) } else { Err(reason) }
     }
 
     /// Keeps the target recent, for a proof that the administrator asks for. Never waits for a lock.
@@ -115,55 +149,42 @@ impl Release {
         }
     }
 
-    pub(super) fn target(&self) -> Target {
-        self.state.lock().target.clone()
-    }
-
-    /// Whether a read has asked for a proof that is still needed. A known release needs none once it is loaded.
-    pub(super) fn is_due(&self, paths: Paths) -> bool {
+    /// Brings the next proof forward, because an OSD may now run another build of this version.
+    pub(super) fn note_restart(&self) {
         let mut state = self.state.lock();
-        state.is_due &= !self.admits(paths);
-        state.is_due
+        state.has_restarted = true;
+        self.publish(&state);
     }
 
-    /// Returns the verdict if it has yet to be stored, and whether it replaces the stored one.
-    pub(super) fn unstored(&self) -> Option<(Verdict, bool)> {
-        let state = self.state.lock();
-        state.verdict.clone().zip(state.unstored)
-    }
-
-    /// Takes over the stored verdict. The caller has stored this daemon's own.
-    pub(super) fn adopt(&self, stored: Option<Verdict>) {
+    /// Returns the object for a proof, if one is due or `is_requested`.
+    pub(super) fn begin(&self, is_requested: bool) -> Option<Target> {
         let mut state = self.state.lock();
-        state.unstored = None;
-        if stored.is_none() && self.verdict.load(Relaxed) == FAILED {
-            // Only a pass ends a failure. The stored one was lost, as with its pool, so store it again.
-            state.unstored = Some(false);
-        } else if state.verdict != stored {
-            self.set_verdict(&mut state, stored);
-        } else if !self.is_loaded() {
-            self.verdict.store(UNPROVEN, Relaxed);
-            state.retries = None;
-        }
+        state.is_wanted |= is_requested;
+        state.has_restarted &= !state.is_wanted;
+        state.is_wanted.then(|| state.target.clone())
     }
 
     /// Records the outcome of a proof, and returns it. An inconclusive one leaves an earlier verdict in force.
-    pub(super) fn finish(
-        &self,
-        outcome: Result<Verdict, Inconclusive>,
-        is_requested: bool,
-        now: Instant,
-    ) -> Proof {
-        let mut state = self.state.lock();
-        state.is_due = false;
-        match outcome {
+    pub(super) fn finish(&self, outcome: Result<Verdict, Inconclusive>, now: Instant) -> Proof {
+        let (mut state, version) = (self.state.lock(), &self.version);
+        state.is_wanted = false;
+        let proof = match outcome {
             Ok(verdict) => {
-                state.unstored = Some(is_requested);
-                self.set_verdict(&mut state, Some(verdict.clone()));
-                self.proof_of(&verdict)
+                if verdict.has_passed {
+                    info!(version, detail = verdict.detail, "the fence proof passed");
+                } else {
+                    warn!(
+                        version,
+                        detail = verdict.detail,
+                        "the fence proof failed; librbd serves the reads of these OSDs"
+                    );
+                }
+                let proof = self.proof_of(&verdict);
+                (state.verdict, state.retries) = (Some((verdict, now)), None);
+                proof
             }
             Err(Inconclusive { error, has_blocklisted }) => {
-                info!(features = %format_args!("{:#x}", self.features), %error, "the fence proof was inconclusive");
+                info!(version, %error, "the fence proof was inconclusive");
                 let (count, blocklistings, mut backoff) = state
                     .retries
                     .as_ref()
@@ -173,70 +194,57 @@ impl Release {
                 let not_before = now + if is_slow { SLOW_RETRY } else { backoff.step() };
                 state.retries =
                     Some(Retries { error: error.clone(), count, blocklistings, backoff, not_before });
-                Proof { features: self.features, result: "inconclusive", detail: Some(error) }
-            }
-        }
-    }
-
-    fn set_verdict(&self, state: &mut State, verdict: Option<Verdict>) {
-        let features = format!("{:#x}", self.features);
-        let summary = match &verdict {
-            None => UNPROVEN,
-            Some(Verdict { has_passed: true, detail }) => {
-                info!(%features, %detail, "the fence proof passed");
-                PASSED
-            }
-            Some(Verdict { has_passed: false, detail }) => {
-                warn!(%features, %detail, "the fence proof failed; librbd serves the reads of these OSDs");
-                FAILED
+                self.describe("inconclusive", Some(&error))
             }
         };
-        self.verdict.store(summary, Relaxed);
-        (state.verdict, state.is_due, state.retries) = (verdict, false, None);
+        self.publish(&state);
+        proof
+    }
+
+    /// Updates what the data path reads.
+    fn publish(&self, state: &State) {
+        let has_passed = state.verdict.as_ref().is_some_and(|(verdict, _)| verdict.has_passed);
+        let quiet = state.due().filter(|_| has_passed).map(|due| due.saturating_duration_since(self.created));
+        self.has_passed.store(has_passed, Relaxed);
+        self.quiet_s.store(quiet.unwrap_or_default().as_secs(), Relaxed);
+    }
+
+    fn describe(&self, result: &'static str, detail: Option<&String>) -> Proof {
+        let (version, features) = (self.version.clone(), self.features.load(Relaxed));
+        Proof { version, features, result, detail: detail.cloned() }
     }
 
     fn proof_of(&self, verdict: &Verdict) -> Proof {
-        let result = if verdict.has_passed { "passed" } else { "failed" };
-        Proof { features: self.features, result, detail: Some(verdict.detail.clone()) }
+        self.describe(if verdict.has_passed { "passed" } else { "failed" }, Some(&verdict.detail))
     }
 
-    pub(super) fn proof(&self, paths: Paths) -> Proof {
+    pub(super) fn proof(&self) -> Proof {
         let state = self.state.lock();
-        let (result, detail) = match (&state.verdict, &state.retries) {
-            (Some(verdict), _) => return self.proof_of(verdict),
-            (None, Some(retries)) => ("inconclusive", Some(retries.error.clone())),
-            (None, None) if self.admits(paths) => ("not_needed", None),
-            (None, None) => ("not_run", None),
-        };
-        Proof { features: self.features, result, detail }
-    }
-
-    /// Returns the reason why recent reads were not admitted, if it still applies.
-    pub(super) fn obstacle(&self, paths: Paths, now: Instant) -> Option<Obstacle> {
-        const UNKNOWN: &str = "OSDs are of a Ceph release that this version of LUS does not know";
-        let state = self.state.lock();
-        if self.admits(paths) || state.refused_at.is_none_or(|at| at + SHOWN_FOR <= now) {
-            return None;
+        match (&state.verdict, &state.retries) {
+            (Some((verdict, _)), _) => self.proof_of(verdict),
+            (None, Some(retries)) => self.describe("inconclusive", Some(&retries.error)),
+            (None, None) => self.describe("not_run", None),
         }
+    }
+
+    /// Returns a failure, or the reason why recent reads were not admitted. The wait for the first proof is routine.
+    pub(super) fn obstacle(&self, now: Instant) -> Option<Obstacle> {
+        let state = self.state.lock();
         let (is_fault, text) = match (&state.verdict, &state.retries) {
-            (Some(Verdict { has_passed: false, detail }), _) => {
+            (Some((Verdict { has_passed: false, detail }, _)), _) => {
                 (true, format!("The fence proof failed: {detail}."))
             }
-            (None, Some(Retries { error, count, .. })) if !self.is_loaded() => (
-                *count >= INCONCLUSIVE_BEFORE_WARNING,
-                format!(
-                    "A failure of the fence proof may be stored in the map's pool, but the daemon {error}."
-                ),
-            ),
-            (None, None) if !self.is_loaded() => return None,
-            (None, Some(Retries { error, count, blocklistings, .. })) => (
-                *count >= INCONCLUSIVE_BEFORE_WARNING || *blocklistings >= BLOCKLISTINGS_MAX,
-                format!(
-                    "{UNKNOWN}, and the fence proof was inconclusive: {error}. `native prove` on the admin socket \
-                     repeats it."
-                ),
-            ),
-            _ => (false, format!("{UNKNOWN}, and the fence proof has not finished.")),
+            (None, Some(Retries { error, count, blocklistings, .. }))
+                if state.refused_at.is_some_and(|at| now < at + SHOWN_FOR) =>
+            {
+                (
+                    *count >= INCONCLUSIVE_BEFORE_WARNING || *blocklistings >= BLOCKLISTINGS_MAX,
+                    format!(
+                        "The fence proof was inconclusive: {error}. `native prove` on the admin socket repeats it."
+                    ),
+                )
+            }
+            _ => return None,
         };
         Some(Obstacle { text, is_fault })
     }

@@ -1,42 +1,30 @@
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU32};
 
-use lusd_rados::features::SUPPORTED;
+use lusd_rados::address::AddressType;
+use tokio::time::sleep;
 
 use super::probe::Inconclusive;
 use super::*;
-use crate::service::Paths;
 
-const CEPH_21: u64 = SUPPORTED | 1 << 52;
-const CEPH_22: u64 = CEPH_21 | 1 << 53;
+const SECOND: Duration = Duration::from_secs(1);
+const HOUR_S: u32 = 3600;
 
-fn verdict(has_passed: bool) -> Verdict {
-    Verdict { has_passed, detail: "seen".to_owned() }
-}
-
-/// Does what a shard does for a read, and returns the release.
-fn read(service: &Service, features: u64) -> Arc<Release> {
-    let client = &Client::new("10.0.0.1:0".parse().unwrap(), 1, None);
-    let read = ObjectRead { client, min_epoch: 0, pool: 1, namespace: b"", name: b"x", offset: 0, len: 1 };
-    let release = service.proofs.release(features, &read).unwrap();
-    if !release.admits(service.paths()) {
-        release.note_refusal(&read, clock::now());
-    }
-    release
-}
-
-/// Stored verdicts, and monitors that never answer a new client.
+/// Monitors that know the OSDs' versions.
 #[derive(Default)]
-struct Fake {
-    stored: Mutex<BTreeMap<u64, Verdict>>,
-    is_store_hung: AtomicBool,
-    connects: AtomicU32,
+struct Monitors {
+    upgraded: Mutex<Vec<OsdId>>,
+    is_failing: AtomicBool,
 }
 
 enum NoClient {}
 
 impl TrialClient for NoClient {
     fn identity(&self) -> Arc<Client> {
+        match *self {}
+    }
+
+    async fn version(&self, _: OsdId) -> Result<String, String> {
         match *self {}
     }
 
@@ -53,155 +41,153 @@ impl TrialClient for NoClient {
     }
 }
 
-impl Fake {
-    async fn reach_store(&self) {
-        if self.is_store_hung.load(Relaxed) {
-            std::future::pending::<()>().await;
-        }
-    }
-}
-
-impl ProofBackend for Arc<Fake> {
+impl ProofBackend for Monitors {
     type Client = NoClient;
 
     async fn connect(&self) -> Result<NoClient, String> {
-        self.connects.fetch_add(1, Relaxed);
-        std::future::pending().await
+        unreachable!("the test ends the proofs itself")
     }
 
-    async fn load(&self, features: u64) -> Result<Option<Verdict>, String> {
-        self.reach_store().await;
-        Ok(self.stored.lock().get(&features).cloned())
+    async fn first_target(&self) -> Result<Target, String> {
+        unreachable!("there is no OSD map")
     }
 
-    async fn store(&self, features: u64, verdict: &Verdict, _: bool) -> Result<(), String> {
-        self.reach_store().await;
-        self.stored.lock().insert(features, verdict.clone());
-        Ok(())
+    async fn version(&self, osd: OsdId) -> Result<String, String> {
+        let version = if self.upgraded.lock().contains(&osd) { "new" } else { "old" };
+        if self.is_failing.load(Relaxed) { Err("no quorum".to_owned()) } else { Ok(version.to_owned()) }
     }
 }
 
-fn start() -> (Arc<Service>, Arc<Fake>) {
-    let (service, fake) = (Service::new(true, 1, 1, 100), Arc::<Fake>::default());
-    let shared = (service.clone(), fake.clone());
-    tokio::spawn(async move { shared.0.run_proofs(shared.1).await });
-    (service, fake)
+#[derive(Clone, Copy)]
+enum Outcome {
+    Pass,
+    Failure,
+    Timeout,
+    TimeoutAfterBlocklisting,
 }
 
-/// Reads once a second, and returns whether the last read was admitted.
-async fn read_for(seconds: u32, service: &Service, features: u64) -> bool {
-    for _ in 0..seconds {
-        read(service, features);
-        tokio::time::sleep(Duration::from_secs(1)).await;
+struct Daemon {
+    service: Arc<Service>,
+    monitors: Arc<Monitors>,
+    proofs: AtomicU32,
+}
+
+impl Daemon {
+    fn start() -> Self {
+        let (service, monitors) = (Service::new(true, 1, 1, 100), Arc::<Monitors>::default());
+        let shared = (service.clone(), monitors.clone());
+        tokio::spawn(async move { shared.0.look_up(&*shared.1).await });
+        Self { service, monitors, proofs: AtomicU32::new(0) }
     }
-    read(service, features).admits(service.paths())
-}
 
-#[test]
-fn unknown_release_needs_a_pass_and_a_failure_stops_any_release() {
-    let ceph_21 = Paths { ceph_21: true, ..Paths::default() };
-    let admitted = |features, paths| {
-        let release = read(&Service::new(true, 1, 1, 100), features);
-        assert!(!release.admits(paths), "the stored verdict is unknown");
-        [None, Some(verdict(true)), Some(verdict(false))].map(|stored| {
-            release.adopt(stored);
-            release.admits(paths)
-        })
-    };
-    assert_eq!(admitted(SUPPORTED, Paths::default()), [true, true, false]);
-    assert_eq!(admitted(CEPH_21, Paths::default()), [false, true, false]);
-    assert_eq!(admitted(CEPH_21, ceph_21), [true, true, false]);
-    assert_eq!(admitted(CEPH_22, ceph_21), [false, true, false]);
-}
+    /// Does what a new connection does for a read from the process `start` of an OSD.
+    fn read(&self, (osd, start): (OsdId, u32)) -> Result<(), Reason> {
+        let client = &Client::new("10.0.0.1:0".parse().unwrap(), 1, None);
+        let read =
+            ObjectRead { client, min_epoch: 0, pool: 1, namespace: b"", name: b"x", offset: 0, len: 1 };
+        let address = EntityAddress { kind: AddressType::MSGR2, nonce: start, socket: None };
+        self.service.proofs.release(osd, address, &read)?.admit(&read, clock::now())
+    }
 
-#[tokio::test(start_paused = true)]
-async fn stored_verdict_saves_the_proof_counts_only_for_its_features_and_is_followed() {
-    let (service, fake) = start();
-    fake.stored.lock().insert(CEPH_21, verdict(true));
-    assert!(read_for(1, &service, CEPH_21).await);
-    assert!(read_for(1, &service, SUPPORTED).await);
-    assert!(service.lasting_reasons().is_empty());
-    assert_eq!(fake.connects.load(Relaxed), 0);
-
-    fake.stored.lock().insert(CEPH_21, verdict(false));
-    assert!(!read_for(61, &service, CEPH_21).await);
-    assert_eq!(service.lasting_reasons()["osd_unsupported"], "The fence proof failed: seen.");
-    assert_eq!(fake.connects.load(Relaxed), 0);
-
-    fake.stored.lock().insert(CEPH_21, verdict(true));
-    assert!(!read_for(1, &service, CEPH_22).await);
-    assert_eq!(fake.connects.load(Relaxed), 1);
-}
-
-#[tokio::test(start_paused = true)]
-async fn known_release_is_not_admitted_until_its_stored_verdict_has_been_read() {
-    for stored in [None, Some(verdict(false))] {
-        let (service, fake) = start();
-        fake.stored.lock().extend(stored.clone().map(|verdict| (SUPPORTED, verdict)));
-        fake.is_store_hung.store(true, Relaxed);
-        for _ in 0..200 {
-            assert!(!read_for(1, &service, SUPPORTED).await);
+    /// Reads once a second, and ends each proof that is due with `outcome`. Returns the number of these proofs.
+    async fn read_for(&self, seconds: u32, osd: (OsdId, u32), outcome: Outcome) -> u32 {
+        for _ in 0..seconds {
+            let _ = self.read(osd);
+            sleep(SECOND).await;
+            for release in self.service.releases().iter().filter(|it| it.begin(false).is_some()) {
+                let verdict = |has_passed| Ok(Verdict { has_passed, detail: "seen".to_owned() });
+                let timeout =
+                    |has_blocklisted| Err(Inconclusive { error: "timed out".to_owned(), has_blocklisted });
+                let result = match outcome {
+                    Outcome::Pass => verdict(true),
+                    Outcome::Failure => verdict(false),
+                    Outcome::Timeout => timeout(false),
+                    Outcome::TimeoutAfterBlocklisting => timeout(true),
+                };
+                release.finish(result, clock::now());
+                self.proofs.fetch_add(1, Relaxed);
+            }
         }
-        assert!(service.proof_obstacle().is_some_and(|it| it.is_fault && it.text.contains("cannot access")));
-        fake.is_store_hung.store(false, Relaxed);
-        assert_eq!(read_for(71, &service, SUPPORTED).await, stored.is_none());
-        assert_eq!(service.proof_obstacle().is_none(), stored.is_none());
-        assert_eq!(fake.connects.load(Relaxed), 0);
+        self.proofs.swap(0, Relaxed)
+    }
+
+    fn is_faulty(&self) -> Option<bool> {
+        self.service.proof_obstacle().map(|it| it.is_fault)
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn failure_outlasts_the_loss_of_the_stored_verdicts() {
-    let (service, fake) = start();
-    fake.stored.lock().insert(SUPPORTED, verdict(false));
-    assert!(!read_for(1, &service, SUPPORTED).await);
-    fake.stored.lock().clear();
-    for _ in 0..125 {
-        assert!(!read_for(1, &service, SUPPORTED).await);
+async fn each_version_needs_one_proof_whose_wait_is_no_obstacle() {
+    let daemon = Daemon::start();
+    for _ in 0..100 {
+        assert_eq!((daemon.read((0, 1)), daemon.is_faulty()), (Err(Reason::NotConnected), None));
+        sleep(SECOND).await;
     }
-    assert_eq!(fake.stored.lock()[&SUPPORTED], verdict(false));
+    assert_eq!(daemon.read_for(1, (0, 1), Outcome::Pass).await, 1);
+    assert_eq!(daemon.read_for(HOUR_S, (1, 1), Outcome::Pass).await, 0);
+    assert_eq!([(0, 1), (1, 1)].map(|osd| daemon.read(osd)), [Ok(()); 2]);
+
+    daemon.monitors.upgraded.lock().push(1);
+    assert_eq!(daemon.read((1, 2)), Err(Reason::NotConnected));
+    assert_eq!(daemon.read_for(5, (1, 2), Outcome::Failure).await, 1);
+    assert_eq!([(0, 1), (1, 2)].map(|osd| daemon.read(osd)), [Ok(()), Err(Reason::OsdUnsupported)]);
+    assert_eq!(daemon.service.lasting_reasons()["osd_unsupported"], "The fence proof failed: seen.");
 }
 
 #[tokio::test(start_paused = true)]
-async fn hung_monitors_are_retried_with_a_backoff_and_reported_while_hosts_read() {
-    let (service, fake) = start();
-    assert!(!read_for(50, &service, CEPH_21).await);
-    assert!(service.proof_obstacle().is_some_and(|it| !it.is_fault && it.text.contains("client: timed out")));
-    assert!(!read_for(3600, &service, CEPH_21).await);
-    assert!((10..20).contains(&fake.connects.load(Relaxed)));
-    assert!(service.proof_obstacle().is_some_and(|it| it.is_fault));
-    assert!(read_for(50, &service, SUPPORTED).await);
-    tokio::time::sleep(Duration::from_secs(301)).await;
-    assert!(service.proof_obstacle().is_none());
+async fn daily_proof_can_reverse_each_verdict() {
+    let daemon = Daemon::start();
+    assert_eq!(daemon.read_for(23 * HOUR_S, (0, 1), Outcome::Pass).await, 1);
+    assert_eq!(daemon.read_for(2 * HOUR_S, (0, 1), Outcome::Failure).await, 1);
+    assert_eq!((daemon.read((0, 1)), daemon.is_faulty()), (Err(Reason::OsdUnsupported), Some(true)));
+    assert_eq!(daemon.read_for(24 * HOUR_S, (0, 1), Outcome::Pass).await, 1);
+    assert_eq!((daemon.read((0, 1)), daemon.is_faulty()), (Ok(()), None));
 }
 
 #[tokio::test(start_paused = true)]
-async fn verdict_outlasts_a_hung_store_and_an_inconclusive_repetition() {
-    let (service, fake) = start();
-    fake.is_store_hung.store(true, Relaxed);
-    read(&service, CEPH_21).finish(Ok(verdict(true)), false, clock::now());
-    assert!(read_for(200, &service, CEPH_21).await);
-    fake.is_store_hung.store(false, Relaxed);
-    assert!(read_for(80, &service, CEPH_21).await);
-    assert_eq!(fake.stored.lock()[&CEPH_21], verdict(true));
-    assert_eq!(service.prove().await[0].result, "inconclusive");
-    assert!(read_for(0, &service, CEPH_21).await);
-}
-
-#[tokio::test(start_paused = true)]
-async fn inconclusive_proofs_blocklist_three_clients_and_then_one_a_day() {
-    let service = Service::new(true, 1, 1, 100);
-    read(&service, CEPH_21).adopt(None);
-    let mut runs = 0;
-    for _ in 0..60 * 60 {
-        let release = read(&service, CEPH_21);
-        if release.is_due(service.paths()) {
-            runs += 1;
-            let outcome = Inconclusive { error: String::new(), has_blocklisted: true };
-            release.finish(Err(outcome), false, clock::now());
-        }
-        tokio::time::advance(Duration::from_secs(60)).await;
+async fn restarts_repeat_the_proof_at_most_every_ten_minutes_and_once_after_the_last() {
+    let (daemon, mut proofs) = (Daemon::start(), 0);
+    for start in 0..55 {
+        proofs += daemon.read_for(60, (0, start), Outcome::Pass).await;
+        assert_eq!(daemon.read((0, start)), Ok(()));
     }
-    assert_eq!(runs, 3 + 2);
-    assert!(service.proof_obstacle().is_some_and(|it| it.is_fault));
+    assert_eq!((proofs, daemon.read_for(HOUR_S, (0, 54), Outcome::Pass).await), (6, 1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn inconclusive_repetition_keeps_the_pass_and_raises_nothing() {
+    let daemon = Daemon::start();
+    daemon.read_for(23 * HOUR_S, (0, 1), Outcome::Pass).await;
+    assert!(daemon.read_for(2 * HOUR_S, (0, 1), Outcome::Timeout).await > 5);
+    assert_eq!((daemon.read((0, 1)), daemon.is_faulty()), (Ok(()), None));
+}
+
+#[tokio::test(start_paused = true)]
+async fn inconclusive_first_proof_is_retried_with_a_backoff_and_reported_while_hosts_read() {
+    let daemon = Daemon::start();
+    daemon.read_for(30, (0, 1), Outcome::Timeout).await;
+    assert_eq!((daemon.read((0, 1)), daemon.is_faulty()), (Err(Reason::OsdUnsupported), Some(false)));
+    assert!((10..20).contains(&daemon.read_for(HOUR_S, (0, 1), Outcome::Timeout).await));
+    assert_eq!(daemon.is_faulty(), Some(true));
+    sleep(301 * SECOND).await;
+    assert_eq!(daemon.is_faulty(), None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn inconclusive_proofs_blocklist_three_clients_and_then_one_an_hour() {
+    let daemon = Daemon::start();
+    assert_eq!(daemon.read_for(5 * HOUR_S / 2, (0, 1), Outcome::TimeoutAfterBlocklisting).await, 3 + 2);
+    assert_eq!(daemon.is_faulty(), Some(true));
+}
+
+#[tokio::test(start_paused = true)]
+async fn restarted_osd_gets_no_read_until_its_version_is_known() {
+    let daemon = Daemon::start();
+    daemon.read_for(1, (0, 1), Outcome::Pass).await;
+    daemon.monitors.is_failing.store(true, Relaxed);
+    daemon.read_for(20, (0, 2), Outcome::Pass).await;
+    assert_eq!(daemon.read((0, 2)), Err(Reason::OsdUnreachable));
+    daemon.monitors.is_failing.store(false, Relaxed);
+    sleep(2 * LOOKUP_RETRY).await;
+    assert_eq!(daemon.read((0, 2)), Ok(()));
 }

@@ -30,7 +30,6 @@ use super::in_flight::{InFlight, Lost, PendingRead};
 use super::suspensions::{SUSPENSION, Suspensions};
 use super::{Driver, socket};
 use crate::counters::Reason;
-use crate::hooks;
 use crate::proof::Release;
 use crate::service::{Client, ClusterView, ObjectRead, Request, Service, random};
 
@@ -165,16 +164,12 @@ impl Connection {
                 Reason::OsdUnreachable
             });
         };
-        if release.is_none() {
-            let features = session.peer_features().map(|offered| hooks::features(self.osd, offered));
-            *release = features.and_then(|features| service.proofs.release(features, read));
-        }
-        // Ceph does not promise that a fence covers these connections, so an unknown release needs a proof.
-        let release = release.as_ref().ok_or(Reason::NotConnected)?;
-        if !release.admits(service.paths()) {
-            release.note_refusal(read, self.last_used);
-            return Err(if release.is_loaded() { Reason::OsdUnsupported } else { Reason::NotConnected });
-        }
+        // Ceph does not promise that a fence covers these connections, so each release needs a proof.
+        let release = match release {
+            Some(release) => release,
+            None => release.insert(service.proofs.release(self.osd, self.address, read)?),
+        };
+        release.admit(read, self.last_used)?;
         self.suspensions.admit(op.pg, self.last_used)?;
         // An erasure-coded pool sends the holes in any case.
         let is_sparse = op.len >= SPARSE_MIN_BYTES && op.shard.is_none();
