@@ -34,7 +34,7 @@ SKIPPED_OBJECTS = Trap(
     "owner dies",
     Trigger.ELSEWHERE,
     "librbd skips the objects whose copy-up was interrupted, and either no daemon runs or the flatten ends before the owner has found them",
-    "before 18.2.5, and 19 before 19.2.2",
+    "before 18.2.5, and 19 before 19.2.1",
 )
 STALE_PARENT = Trap("at once", Trigger.ALWAYS, "librbd reads the header of a parent only once, and the owner needs a moment to reopen the clone")
 TRASHED_SNAPSHOT = Trap("already", Trigger.ALWAYS, "the flatten deletes the trashed snapshot before the owner can reopen the clone")
