@@ -37,10 +37,10 @@ async fn slow_removal_of_a_note_does_not_overtake_the_next_request() {
     let stall = ceph.0.stall.lock().await;
     ceph.report(COMPLETE, CLIENT);
     ceph.settle().await;
-    ceph.request(FLATTEN, CLIENT);
+    ceph.request(FLATTEN, OTHER_CLIENT);
     ceph.settle().await;
     drop(stall);
-    assert_eq!(ceph.settle().await, ["remove FlattenRequester 2", "ack", "set FlattenRequester 2", "ack"]);
+    assert_eq!(ceph.settle().await, ["remove FlattenRequester 2", "ack", "set FlattenRequester 3", "ack"]);
 }
 
 #[tokio::test(start_paused = true)]
