@@ -29,6 +29,6 @@ pub use new_copy::{
     NEW_COPY_KEY, Replacement, awaits_new_copy, drop_copy, former_mirror_ids, replacement, start_copy,
 };
 pub use promotion::{CopyState, DataState, MirroredImage, UNVERIFIED_KEY, record_arrival};
-pub use protection::{Lag, MAX_AGE_KEY, Unprotected, lag, unprotected};
+pub use protection::{Lag, MAX_AGE_KEY, Unprotected, lag, may_be_in_transfer, unprotected};
 pub use resync::{RESYNC_KEY, ResyncMark, mark_for_resync, resync_mark};
 pub use stamp::{STAMP_KEY, pool_has_mirroring, stamp_snapshots};

@@ -14,9 +14,10 @@
 
 use std::fmt;
 
-use lusd_ceph::{Image, ImageHeader, MirrorState, Pool, ReadOp, Result, SnapshotKind, WriteOp};
+use lusd_ceph::{Errno, Error, Image, ImageHeader, MirrorState, Pool, ReadOp, Result, SnapshotKind, WriteOp};
 
-use crate::promotion::MirroredImage;
+use crate::promotion::{MirroredImage, forget_promotion};
+use crate::protection::may_be_in_transfer;
 use crate::resync::{RESYNC_KEY, mark_for_resync, resync_mark};
 use crate::stamp::{Stamp, stamp};
 
@@ -108,6 +109,7 @@ async fn is_followed(image: &Image, pool: &Pool) -> Result<bool> {
 }
 
 /// Keeps the change that `cause` names from reaching the present copy of a primary image. [`start_copy`] must follow it.
+/// The caller must first wait while [`may_be_in_transfer`].
 ///
 /// # Errors
 /// EBUSY if a clone of the image is mirrored; any other error from librbd or RADOS.
@@ -130,7 +132,8 @@ pub async fn drop_copy(image: &Image, pool: &Pool, how: Replacement, cause: &str
 /// Lets the other site copy the changed image. Returns `None`, and must be repeated, if the OSDs first have to trim.
 ///
 /// # Errors
-/// EBUSY if the owner refuses the mirror snapshot; ENOSPC in a full pool; any other error from librbd or RADOS.
+/// EBUSY if the owner refuses the mirror snapshot, or during a transfer to the old copy; ENOSPC in a full pool; any other
+/// error from librbd or RADOS.
 pub async fn start_copy(image: &Image, pool: &Pool) -> Result<Option<Replacement>> {
     let id = image.id();
     let header = pool.image_header(id, &[NEW_COPY_KEY, RESYNC_KEY]).await?;
@@ -141,6 +144,9 @@ pub async fn start_copy(image: &Image, pool: &Pool) -> Result<Option<Replacement
             remove_mirror_snapshots(image, pool, 1).await?;
             take_mirror_snapshot(image, pool).await?;
             remove_mirror_snapshots(image, pool, 1).await?;
+        } else if may_be_in_transfer(image, pool).await? {
+            let op = "disable mirroring during a transfer of";
+            return Err(Error::Os { op, object: image.name().to_owned(), errno: Errno::EBUSY });
         }
         if !is_awaited || is_followed(image, pool).await? {
             image.disable_mirroring().await?;
@@ -153,6 +159,7 @@ pub async fn start_copy(image: &Image, pool: &Pool) -> Result<Option<Replacement
             return Ok(None);
         }
         pool.require_room().await?;
+        forget_promotion(pool, id).await?;
         stamp(pool, id).await?;
         image.enable_mirroring().await?;
     }
@@ -201,7 +208,7 @@ async fn read_schedule(pool: &Pool, image_id: &str) -> Result<Option<String>> {
     let (pool, key) = schedule_key(pool, image_id).await?;
     match pool.read(SCHEDULES, ReadOp::new().omap_vals_by_keys([key.clone()])).await {
         // A user may be confined to the image's namespace.
-        Err(error) if error.is_not_found() || error.errno() == lusd_ceph::Errno::EPERM => Ok(None),
+        Err(error) if error.is_not_found() || error.errno() == Errno::EPERM => Ok(None),
         reply => Ok(reply?.omap.get(&key).map(|raw| String::from_utf8_lossy(raw).into_owned())),
     }
 }

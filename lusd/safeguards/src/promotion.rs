@@ -33,7 +33,7 @@ use crate::stamp::{STAMP_KEY, Stamp, is_awaited, stamp};
 
 /// The header's attribute with the [`Record`]. Unlike metadata, it does not reach copies and clones.
 const RECORD_XATTR: &str = "lus.promotion";
-/// The header's attribute of an image that another tool may have promoted by force.
+/// The header's attribute that is 1 if another tool may have promoted the image by force, and 0 after a new copy.
 const FOREIGN_XATTR: &str = "lus.foreign_promotion";
 /// The metadata key of an image that is served although LUS cannot tell how it was promoted. The value is the image's ID,
 /// so that the mark does not apply to copies and clones.
@@ -175,6 +175,12 @@ pub async fn record_arrival(pool: &Pool, image_id: &str) -> Result<bool> {
     Ok(image.is_unverified())
 }
 
+/// Forgets how an image was promoted, before it gets a new global ID. Other sites copy that one without a resync.
+pub(crate) async fn forget_promotion(pool: &Pool, image_id: &str) -> Result<()> {
+    let op = WriteOp::new().assert_exists().setxattr(RECORD_XATTR, "none").setxattr(FOREIGN_XATTR, "0");
+    pool.write(&Image::header_object_of(image_id), op).await.map(drop)
+}
+
 /// A mirrored image, as read at one moment.
 pub struct MirroredImage {
     pool: Pool,
@@ -267,9 +273,9 @@ impl MirroredImage {
 
     /// Whether a promotion here may have been forced, and no other site has finished a transfer after a full copy since.
     pub(crate) fn may_await_resync(&self) -> bool {
+        let is_marked = self.header.metadata.get(UNVERIFIED_KEY) == Some(&self.id);
         let may_be_forced = self.record().is_some_and(|record| record.data != DataState::Complete)
-            || self.history.xattrs.contains_key(FOREIGN_XATTR)
-            || self.header.metadata.get(UNVERIFIED_KEY) == Some(&self.id);
+            || self.history.xattrs.get(FOREIGN_XATTR).map_or(is_marked, |value| value[..] == *b"1");
         let oldest = self.history.entries.iter().find(|entry| is_awaited(entry));
         let stamp = Stamp::of(&self.header).filter(|stamp| stamp.image_id == self.id);
         may_be_forced && stamp.zip(oldest).is_none_or(|(stamp, oldest)| oldest.id <= stamp.full_copy_id)
@@ -383,7 +389,8 @@ impl MirroredImage {
             begun.is_none() && plan::is_unfinished(&entries[at + 1..]) && self.may_be_full_copy(at).await?;
         let mut plan = plan::plan(entries, at, self.foreign_stamp().as_ref(), is_full_copy);
         // A restarted rbd-mirror removes the snapshot of a transfer that shows no progress, but may have written objects.
-        let newest = entries.last().map_or(0, |entry| entry.id);
+        // It then takes that transfer's user snapshots again, before the mirror snapshot.
+        let newest = entries.iter().rfind(|entry| entry.mirror.is_some()).map_or(0, |entry| entry.id);
         if let DataState::Consistent(time_us) = plan.data
             && self.pool.snapshot_sequence(&self.id).await? > newest
         {

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use lusd_ceph::{ImageHeader, PeerReports, SnapshotEntry};
+use lusd_ceph::{Image, ImageHeader, PeerReports, Pool, Result, SnapshotEntry};
 
 use crate::mirror_guard::sync_point;
-use crate::stamp::{Stamp, is_awaited};
+use crate::stamp::{STAMP_KEY, Stamp, is_awaited};
 
 /// The metadata key with which an administrator sets the age, in seconds, from which a copy counts as behind.
 pub const MAX_AGE_KEY: &str = "lus_mirror_max_age";
@@ -27,8 +27,7 @@ pub enum Unprotected {
     OneTransfer,
 }
 
-/// Returns why a primary image has no dependable copy. `header` must have been read with
-/// [`STAMP_KEY`](crate::STAMP_KEY).
+/// Returns why a primary image has no dependable copy. `header` must have been read with [`STAMP_KEY`].
 pub fn unprotected(
     image_id: &str,
     header: &ImageHeader,
@@ -63,6 +62,36 @@ fn judge(entries: &[SnapshotEntry], full_copy_id: u64, reported: Option<Unprotec
     reported.or((oldest.id <= full_copy_id).then_some(Unprotected::OneTransfer))
 }
 
+/// A peer stays linked to the newest mirror snapshot that it has, and to those that it lacks.
+fn linked_since_promotion(entries: &[SnapshotEntry]) -> Vec<&SnapshotEntry> {
+    let is_own = |entry: &&SnapshotEntry| entry.mirror.is_none_or(|it| it.is_primary && !it.is_demotion);
+    let since_promotion = &entries[entries.len() - entries.iter().rev().take_while(is_own).count()..];
+    Vec::from_iter(since_promotion.iter().filter(|entry| is_awaited(entry)))
+}
+
+/// Whether an rbd-mirror has a primary image open, and may be in a transfer. If its mirror snapshots are removed, that
+/// transfer goes on, copies holes, and still counts as complete. `pool` is the image's pool.
+///
+/// # Errors
+/// Any error from librbd or RADOS.
+pub async fn may_be_in_transfer(image: &Image, pool: &Pool) -> Result<bool> {
+    let id = image.id();
+    if !pool.is_watched_by_mirror(id).await? {
+        return Ok(false);
+    }
+    let (reports, header) = (image.peer_reports().await?, pool.image_header(id, &[STAMP_KEY]).await?);
+    let entries = pool.snapshot_entries(id).await?;
+    Ok(match linked_since_promotion(&entries)[..] {
+        [] => false,
+        // A full copy, too, has only one.
+        [only] => {
+            !reports.show_complete_copies(only.mirror_peers.len())
+                && unprotected(id, &header, &entries, &reports).is_some()
+        }
+        _ => true,
+    })
+}
+
 /// Why the copy of an image has stopped advancing. Times are in microseconds since the Unix epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Lag {
@@ -89,11 +118,8 @@ pub fn lag(
 }
 
 fn snapshot_lag(entries: &[SnapshotEntry], max_age: Option<Duration>, now_us: u64) -> Option<Lag> {
-    let is_own = |entry: &&SnapshotEntry| entry.mirror.is_none_or(|it| it.is_primary && !it.is_demotion);
-    let since_promotion = &entries[entries.len() - entries.iter().rev().take_while(is_own).count()..];
-    let linked = Vec::from_iter(since_promotion.iter().filter(|entry| is_awaited(entry)));
+    let linked = linked_since_promotion(entries);
     let age = |entry: &SnapshotEntry| Duration::from_micros(now_us.saturating_sub(entry.created_us));
-    // A peer stays linked to the newest snapshot that it has, and to those that it lacks.
     linked.iter().flat_map(|entry| &entry.mirror_peers).find_map(|peer| {
         let mut own = linked.iter().filter(|entry| entry.mirror_peers.contains(peer));
         let (copied, waiting) = (own.next()?, own.next());

@@ -1,4 +1,4 @@
-//! Delays the removal of the snapshots that rbd-mirror still needs.
+//! Delays the removal of the snapshots that rbd-mirror still needs, be they a user's or its own.
 
 use std::fmt::Display;
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use lus_map::advice::printable;
 use lus_map::command;
 use lusd_ceph::{Chain, Errno, Image, OpenMode, SnapshotEntry};
-use lusd_safeguards::{MirrorWait, mirror_wait};
+use lusd_safeguards::{MirrorWait, may_be_in_transfer, mirror_wait};
 use tokio::time::{Instant, sleep};
 
 use super::disk::Disk;
@@ -14,7 +14,7 @@ use crate::cli::error::{Failure, Result};
 use crate::cli::output::print_stderr;
 use crate::cluster::session::Session;
 
-/// How long the removal of a snapshot waits for a running rbd-mirror, which reports its status every 30 s.
+/// How long a command waits for a running rbd-mirror, which reports its status every 30 s.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(120);
 const TRANSFER_POLL: Duration = Duration::from_millis(500);
 
@@ -60,6 +60,29 @@ impl Disk {
             sleep(TRANSFER_POLL).await;
         }
         Ok(has_waited)
+    }
+
+    /// Waits until mirroring can be disabled without spoiling a transfer. Returns whether it had to wait.
+    pub(super) async fn until_transfer_ends(&self) -> Result<bool> {
+        let (spec, deadline, mut has_waited) = (&self.spec, Instant::now() + TRANSFER_TIMEOUT, false);
+        self.with(OpenMode::ReadOnly, async |image| {
+            while may_be_in_transfer(image, &self.pool).await? {
+                if Instant::now() >= deadline {
+                    let why = format!(
+                        "the copy of {spec} cannot be replaced during a transfer, which would leave wrong data in it; \
+                         see: {}; repeat the command later, or while rbd-mirror is stopped at the other site",
+                        command!("rbd mirror image status {}", spec)
+                    );
+                    return Err(Failure::new(Errno::EBUSY, why));
+                }
+                if !std::mem::replace(&mut has_waited, true) {
+                    print_stderr(format_args!("waiting until rbd-mirror has finished its transfer of {spec}"));
+                }
+                sleep(TRANSFER_POLL).await;
+            }
+            Ok(has_waited)
+        })
+        .await
     }
 
     /// Whether the removal of `snapshots` could corrupt the copy now.

@@ -152,6 +152,7 @@ impl Disk {
         let Some(how) = self.replacement(session, cause).await? else { return Ok(()) };
         if how == Replacement::NewCopy {
             print_stderr(self.warning(cause));
+            self.until_transfer_ends().await?;
         }
         self.with(OpenMode::ReadWrite, async |image| {
             drop_copy(image, &self.pool, how, cause.name()).await.map_err(|error| self.refused(error))

@@ -124,6 +124,10 @@ pub(super) async fn group(
         require_room(session, together, &image_snapshot).await?;
     }
     require_claimed(session, &map, &group)?;
+    // A refusal should come before any member has lost its copy.
+    for disk in &disks {
+        disk.until_transfer_ends().await?;
+    }
     for disk in &disks {
         disk.drop_copy(session, Cause::Rollback).await?;
     }

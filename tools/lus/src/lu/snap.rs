@@ -56,7 +56,7 @@ const ROLLBACK_EXAMPLES: &str = "Examples:\
 /// The flag that removes a snapshot which rbd-mirror still needs.
 #[derive(Debug, Clone, Copy, Args)]
 pub(crate) struct IgnoreMirror {
-    /// Do not wait for readers or for rbd-mirror; if rbd-mirror needs the snapshot, replace the copy of the mirrored disk with a new one
+    /// Do not wait for readers; if rbd-mirror still needs the snapshot after its running transfer, replace the copy of the mirrored disk with a new one
     #[arg(long = "yes-i-really-mean-it")]
     pub(super) yes: bool,
 }
@@ -310,11 +310,11 @@ impl Disk {
             self.until_unread(session, &entries).await?;
         }
         session.claimed()?;
-        if force {
-            if self.mirror_needs(&entries).await? {
-                self.drop_copy(session, Cause::Removal).await?;
-            }
-        } else if self.until_mirrored(&entries).await? {
+        let has_waited = match force {
+            true => self.mirror_needs(&entries).await? && self.until_transfer_ends().await?,
+            false => self.until_mirrored(&entries).await?,
+        };
+        if has_waited {
             // A snapshot may have gained a hold or a clone during the wait, or be gone, as rbd-mirror's sync point is.
             let current = self.pool.snapshot_entries(&self.image_id).await?;
             entries.retain(|entry| current.iter().any(|it| it.id == entry.id && it.name == entry.name));
@@ -323,6 +323,9 @@ impl Disk {
                     self.check_unused(session, snapshot).await?;
                 }
             }
+        }
+        if force && self.mirror_needs(&entries).await? {
+            self.drop_copy(session, Cause::Removal).await?;
         }
         // Reopen the clones first: a daemon that opened a clone before its parent was flattened may still read from
         // this snapshot.

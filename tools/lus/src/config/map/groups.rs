@@ -24,6 +24,10 @@ pub(super) struct RecoveryPoint {
     name: String,
     /// The group snapshot, or `None` if the members have none in common.
     snapshot: Option<String>,
+    /// True with a snapshot, because no other is offered.
+    confirmed: bool,
+    /// Always null. The JSON keeps each of its fields.
+    newer_unconfirmed: (),
     /// Only a scheduled snapshot has its time in its name.
     time: Option<Timestamp>,
     /// The command for each member.
@@ -79,6 +83,8 @@ fn recovery_point(map: &LusMap, group: &DiskGroup, disks: &[MirroredDisk]) -> Op
     });
     Some(RecoveryPoint {
         rollback: rollback.collect(),
+        confirmed: common.is_some(),
+        newer_unconfirmed: (),
         snapshot: common.map(|(_, snapshot)| snapshot.to_owned()),
         time: common
             .and_then(|(_, name)| Timestamp::from_compact(name.strip_prefix("auto-")?.rsplit_once('-')?.1)),
