@@ -89,7 +89,7 @@ pub fn create(fsid: Uuid, origin: &Origin) -> Increment {
         raft_incarnation: 0,
         flags: Default::default(),
         pool_locations: Default::default(),
-        lost_before: Epoch(0),
+        lost_before: Timestamp(0),
     };
     let change = KeyChange { key: Key::Meta, old: None, new: Some(meta.to_bytes()) };
     Increment { epoch: Epoch(1), why: "create".to_owned(), origin: origin.clone(), changes: vec![change] }

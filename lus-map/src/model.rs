@@ -135,9 +135,10 @@ pub struct Meta {
     pub flags: BTreeSet<String>,
     /// The preferred location of each pool's LUs, by the pool's name.
     pub pool_locations: BTreeMap<String, Location>,
-    /// The epoch of the last restore that followed a loss, or 0. The map does not know the LUNs of the time before it.
+    /// The time of the last restore that followed a loss, or 0. The map does not know the LUNs of the maps that were created
+    /// before it. An epoch would not do, because two restores of one backup can begin with the same one.
     #[serde(skip)]
-    pub lost_before: Epoch,
+    pub lost_before: Timestamp,
 }
 
 impl Meta {

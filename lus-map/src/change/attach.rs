@@ -63,6 +63,8 @@ fn reusable<'a>(map: &'a LusMap, request: &MapLun) -> Option<&'a LunMapping> {
     let shared: HashSet<Lun> = entries().filter(|it| it.host.is_none()).map(|it| it.lun).collect();
     let own: Vec<&LunMapping> = entries()
         .filter(|it| it.gone.is_some() && it.host == request.host && !shared.contains(&it.lun))
+        // The reuse of such a number fails while its image's pool hangs.
+        .filter(|it| !(it.is_held() && map.lu(&it.lu).is_some()))
         .collect();
     let oldest = own.iter().copied().min_by_key(|it| it.gone.as_ref().map(|gone| gone.since));
     oldest.filter(|_| own.len() >= RESERVED_PER_HOST)

@@ -207,10 +207,12 @@ pub(super) fn choose(
 }
 
 /// Returns a LUN number that `lu` had before and that is still reserved (quarantined) for it alone. If there are
-/// several, returns the most recently unmapped one.
+/// several, returns the most recently unmapped one. Hosts may know another disk under a held number.
 fn previous_lun(lu: LuId, known: &[(&LunMapping, LunQuarantine)], used: &BTreeSet<Lun>) -> Option<Lun> {
     let own = known.iter().map(|(mapping, _)| mapping).filter(|mapping| mapping.lu == lu);
-    let others = |lun: Lun| known.iter().any(|(mapping, _)| mapping.lun == lun && mapping.lu != lu);
+    let others = |lun: Lun| {
+        known.iter().any(|(mapping, _)| mapping.lun == lun && (mapping.lu != lu || mapping.is_held()))
+    };
     own.filter(|mapping| !used.contains(&mapping.lun) && !others(mapping.lun))
         .max_by_key(|mapping| mapping.gone.as_ref().map(|gone| gone.since))
         .map(|mapping| mapping.lun)

@@ -75,14 +75,14 @@ pub struct Withheld {
     pub has_ended: bool,
 }
 
-/// Replaces a mapping of the restored `map` with a [held](crate::Unmapped::held) number.
+/// Replaces a mapping or a quarantine entry of the restored `map` with a [held](crate::Unmapped::held) number.
 pub(crate) fn withhold(map: &LusMap, origin: &Origin, withheld: &Withheld) -> Result<Change, Refusal> {
     let mut draft = Draft::new(map, origin);
     if let Some(mapping) = map.luns.get(&withheld.key) {
         purge(&mut draft, map, mapping);
-        let mut held = mapping.to_held(map);
+        let mut held = if mapping.gone.is_some() { LunMapping::clone(mapping) } else { mapping.to_held(map) };
         if let Some(gone) = &mut held.gone {
-            gone.since = map.epoch();
+            (gone.since, gone.held) = (map.epoch(), true);
             if withheld.has_ended {
                 // Hosts may have any disk under the number, so not even this one may return unchecked.
                 (held.lu, gone.was) = (LuId(Uuid::nil()), "an unknown disk".to_owned());
@@ -156,7 +156,9 @@ pub fn protect_luns(
         }
         let Some(mut known) = old.to_quarantined(before) else { continue };
         let is_reserved = map.luns.get(&old.key()).is_some_and(|entry| {
-            entry.lu == known.lu && entry.gone.as_ref().is_some_and(|gone| gone.since > before.epoch())
+            // A repeated restore may have found that a withheld mapping has ended.
+            let covers = entry.lu == known.lu || (entry.lu.0.is_nil() && old.is_held());
+            covers && entry.gone.as_ref().is_some_and(|gone| gone.since > before.epoch())
         });
         if !is_reserved {
             if let Some(gone) = &mut known.gone {

@@ -91,12 +91,19 @@ impl NoteChanges {
             changes.ended.extend(before.all_luns().filter(|it| it.lu == *lu).cloned());
         }
         if !changes.begun.is_empty() || !diff.lus.removed.is_empty() {
-            let is_due = |it: &&LunMapping| after.lu(&it.lu).is_none() || after.reuses_number_of(it);
+            // A held number needs its note when it is first reused, and before the map forgets its entry or its image.
+            let is_due = |it: &&LunMapping| {
+                after.lu(&it.lu).is_none()
+                    || after.luns.get(&it.key()).is_none()
+                    || (after.reuses_number_of(it) && !before.reuses_number_of(it))
+            };
             changes
                 .ended
                 .extend(before.all_quarantined_luns().filter(|it| it.is_held()).filter(is_due).cloned());
         }
         changes.ended.retain(|it| before.meta().is_enabled() && image_id(before, &it.lu).is_some());
+        // A restore would serve a reused LUN without its scan, while the host may still have the device of another disk.
+        changes.begun.retain(|it| it.scanned.is_none());
         changes.begun.retain(|it| after.meta().is_enabled() && image_id(after, &it.lu).is_some());
         changes
     }

@@ -202,7 +202,7 @@ impl Entity for Meta {
             required_features: self.required_features.iter().cloned().collect(),
             leader_term: self.leader_term,
             raft_incarnation: self.raft_incarnation,
-            lost_before: self.lost_before.0,
+            lost_before_us: self.lost_before.0,
             flags: self.flags.iter().cloned().collect(),
             pool_locations: self
                 .pool_locations
@@ -227,7 +227,7 @@ impl Entity for Meta {
             required_features: words(meta.required_features)?,
             leader_term: meta.leader_term,
             raft_incarnation: meta.raft_incarnation,
-            lost_before: Epoch(meta.lost_before),
+            lost_before: Timestamp(meta.lost_before_us),
             flags: words(meta.flags)?,
             pool_locations: pools.collect::<Result<_, String>>()?,
         })

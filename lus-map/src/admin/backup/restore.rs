@@ -23,6 +23,7 @@ use crate::map::key::Key;
 use crate::map::wire::{Entity, LoadError};
 use crate::model::{DISABLED, DaemonInstance, Lu, Meta, WRITER};
 use crate::value::id::{DaemonId, Epoch, Iqn, LuName};
+use crate::value::time::Timestamp;
 
 /// Minimum number of map epochs that a restore skips. An unknown number of epochs was used after the backup was taken,
 /// and none may be reused.
@@ -125,9 +126,10 @@ impl Backup {
             created: origin.when,
             leader_term: term.saturating_add(TERMS_SKIPPED),
             lost_before: match destination.map {
-                _ if !same => Epoch(0),
+                _ if !same => Timestamp(0),
                 Some(map) if self.is_continued_by(destination) => map.meta().lost_before,
-                _ => epoch,
+                // This machine's clock may be behind.
+                _ => origin.when.max(Timestamp(old.created.0.saturating_add(1))),
             },
             ..old.clone()
         };
@@ -284,8 +286,8 @@ impl LusMap {
         Ok(self)
     }
 
-    /// Replaces mappings of this restored map with held numbers, before it is stored. `luns` must have all members of a host
-    /// group, or none.
+    /// Replaces mappings and quarantine entries of this restored map with held numbers, before it is stored. `luns` must
+    /// have all members of a host group, or none.
     ///
     /// # Errors
     /// [`Refusal::TooOld`].

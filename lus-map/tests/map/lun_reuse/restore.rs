@@ -116,10 +116,7 @@ fn restore_drops_a_host_groups_lun_for_all_members_and_only_them_if_one_saw_anot
 fn withheld_lun_is_never_released_and_is_refused_while_any_host_is_logged_in() {
     let mut site = Site::new();
     site.play(&[map(0, 0, Some(0), None)]);
-    let withheld = Withheld { key: site.map().all_luns().next().unwrap().key(), has_ended: true };
-    let origin = Origin::new(Uuid::from_u128(99), Timestamp(99), "test");
-    let without = site.map().clone().without_luns(&[withheld], &origin).unwrap();
-    *site.maps.last_mut().unwrap() = without;
+    site.withhold(true);
     site.play(&RELEASE);
     site.play(&[map(0, 1, None, None)]);
     site.play(&login(0, 0));
@@ -127,6 +124,42 @@ fn withheld_lun_is_never_released_and_is_refused_while_any_host_is_logged_in() {
     assert_eq!(site.luns(0, 0), ["1 null:n1"]);
     site.play(&[Act::Logout { host: 0, target: 0, daemon: 0 }, map(0, 0, Some(0), None)]);
     assert_eq!(site.luns(0, 0), ["0 null:n0", "1 null:n1"]);
+}
+
+impl Site {
+    /// Withholds the only mapping of the map, as a restore after a loss does.
+    fn withhold(&mut self, has_ended: bool) {
+        let key = self.map().all_luns().next().unwrap().key();
+        let origin = Origin::new(Uuid::from_u128(99), Timestamp(99), "test");
+        let without = self.map().clone().without_luns(&[Withheld { key, has_ended }], &origin).unwrap();
+        *self.maps.last_mut().unwrap() = without;
+    }
+}
+
+#[test]
+fn disk_returns_to_a_withheld_number_only_if_that_is_named() {
+    let mut site = Site::new();
+    site.play(&[map(0, 0, Some(0), None)]);
+    site.withhold(false);
+    site.play(&[map(0, 0, None, None)]);
+    assert_eq!(site.luns(0, 0), ["1 null:n0"]);
+}
+
+#[test]
+fn repeated_restore_keeps_the_finding_that_a_withheld_mapping_has_ended() {
+    let [mut first, mut second] = [false, true].map(|has_ended| {
+        let mut site = Site::new();
+        site.play(&[map(0, 0, Some(0), None)]);
+        site.withhold(has_ended);
+        site
+    });
+    let before = first.maps.pop().unwrap();
+    second.play(&[map(0, 1, Some(1), None)]);
+    let origin = Origin::new(Uuid::from_u128(99), Timestamp(99), "test");
+    let key = before.all_quarantined_luns().next().unwrap().key();
+    let restored = second.map().clone().without_luns(&[Withheld { key, has_ended: true }], &origin).unwrap();
+    let restored = restored.with_protected_luns(&before, &Logins::default(), &origin).unwrap();
+    assert!(restored.all_quarantined_luns().next().unwrap().lu.0.is_nil());
 }
 
 proptest! {

@@ -250,7 +250,8 @@ impl RestoreArgs {
             mirror_ids::store(session, &map, backup.mirror_ids()).await?;
             resolve_images(session, &map).await?.missing
         };
-        let (map, mut kept) = if map.meta().lost_before > backup.map().epoch() && map.meta().is_enabled() {
+        let has_gap = map.meta().lost_before > backup.map().meta().created;
+        let (map, mut kept) = if has_gap && map.meta().is_enabled() {
             let current = there.map.filter(|_| backup.is_continued_by(&there));
             withheld::withhold(session, map, backup.map(), current).await?
         } else {

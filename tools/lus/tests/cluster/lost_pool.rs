@@ -1,10 +1,15 @@
 //! Tests of the state that the images keep for a restore after the loss of the map's pool. No daemon runs.
 
+use lus_map::backup::Backup;
+use lus_map::change::lu::AddLu;
+use lus_map::change::lun::MapLun;
 use lus_map::record::{Registration, Reservations};
-use lus_map::{Backend, MAP_OBJECT};
+use lus_map::{Backend, Change, Login, Logins, LuId, LuName, Lun, LusMap, MAP_OBJECT, change};
+use lus_map_store::LoginStore;
 use lusd_ceph::{OwnerNote, WriteOp};
 use serde_json::json;
 use tempfile::TempDir;
+use uuid::Uuid;
 
 use crate::support::{Fixture, IMAGES, rbd, unique};
 
@@ -61,6 +66,26 @@ impl Site {
     fn lose_map(&self) {
         let pool = self.f.runtime.block_on(self.f.cluster().pool(&self.f.map_pool, None)).unwrap();
         self.f.runtime.block_on(pool.write(MAP_OBJECT, WriteOp::new().remove())).unwrap();
+    }
+
+    /// Creates a user that may change the map, but cannot reach the images. Returns its name, and the options for it.
+    fn user_without_images(&self) -> (String, String) {
+        let (user, osd) =
+            (format!("client.{}", unique("user")), format!("allow rwx pool={}", self.f.map_pool));
+        let caps = json!(["mon", "allow r", "osd", osd]);
+        let keyring = self.f.mon(json!({"prefix": "auth get-or-create", "entity": user, "caps": caps}));
+        std::fs::write(self.path("keyring"), keyring).unwrap();
+        let options = format!("--name {user} --keyring {}", self.path("keyring"));
+        (user, options)
+    }
+
+    /// Registers a daemon, so that an unmap reserves its number, and records a login of `HOST`.
+    fn log_in(&self) {
+        let (daemon, since) = self.f.register("a", "127.0.0.1:0/1", &[]);
+        let store = self.f.store();
+        let (logins, when) = (LoginStore::new(store.objects()), store.origin().when);
+        let login = Login { target: TARGET.parse().unwrap(), initiator: HOST.into(), daemon, since, when };
+        self.f.runtime.block_on(logins.add_logins(&[login])).unwrap();
     }
 
     /// The number and the disk of each mapping.
@@ -165,11 +190,7 @@ fn number_goes_to_no_other_disk_until_the_old_image_has_its_note() {
     let mut site = Site::new();
     let (old, new) = (site.mapped("old", TARGET, "--lun 0"), site.disk("new"));
     site.back_up("nightly");
-    let (user, osd) = (format!("client.{}", unique("user")), format!("allow rwx pool={}", site.f.map_pool));
-    let caps = json!(["mon", "allow r", "osd", osd]);
-    let keyring = site.f.mon(json!({"prefix": "auth get-or-create", "entity": user, "caps": caps}));
-    std::fs::write(site.path("keyring"), keyring).unwrap();
-    let without_images = format!("--name {user} --keyring {}", site.path("keyring"));
+    let (user, without_images) = site.user_without_images();
     let said = site.run(&format!("{without_images} lun unmap {TARGET} {old}"));
     assert!(said.contains("take a new backup"), "{said}");
     let refused = site.f.lus(&format!("{without_images} lun map {TARGET} {new} --lun 0 {SURE}"));
@@ -181,6 +202,106 @@ fn number_goes_to_no_other_disk_until_the_old_image_has_its_note() {
     site.lose_map();
     site.restore("nightly");
     assert_eq!(site.luns(), []);
+}
+
+#[test]
+fn held_number_gets_its_note_before_a_mapping_for_all_hosts_replaces_it() {
+    let mut site = Site::new();
+    site.run(&format!("host add {TARGET} {HOST}"));
+    let disk = site.mapped("old", TARGET, &format!("--lun 0 --host {HOST}"));
+    site.back_up("nightly");
+    let (user, without_images) = site.user_without_images();
+    site.run(&format!("{without_images} lun unmap {TARGET} {disk} --host {HOST}"));
+    site.f.mon(json!({"prefix": "auth del", "entity": user}));
+    site.run(&format!("lun map {TARGET} {disk} --lun 0 {SURE}"));
+    site.run(&format!("lun unmap {TARGET} {disk}"));
+    site.mapped("new", TARGET, "--lun 0");
+    site.lose_map();
+    site.restore("nightly");
+    assert_eq!(site.luns(), []);
+}
+
+#[test]
+fn held_number_that_one_host_has_reused_does_not_block_other_mappings() {
+    let mut site = Site::new();
+    site.run(&format!("host add {TARGET} {HOST}"));
+    let (old, other) = (site.mapped("old", TARGET, "--lun 0"), site.disk("other"));
+    let (user, without_images) = site.user_without_images();
+    site.run(&format!("{without_images} lun unmap {TARGET} {old}"));
+    site.mapped("new", TARGET, &format!("--lun 0 --host {HOST}"));
+    site.run(&format!("{without_images} lun map {TARGET} {other} --lun 1"));
+    site.f.mon(json!({"prefix": "auth del", "entity": user}));
+}
+
+#[test]
+fn restore_withholds_a_mapping_that_apply_has_ended() {
+    let mut site = Site::new();
+    let [kept, old] = [0, 1].map(|lun| site.mapped("applied", TARGET, &format!("--lun {lun}")));
+    site.back_up("nightly");
+    site.run(&format!("lun unmap {TARGET} {old}"));
+    std::fs::write(site.path("spec"), site.f.lus("export").data()).unwrap();
+    site.run(&format!("lun map {TARGET} {old} --lun 1"));
+    site.run(&format!("apply -i {} --prune {SURE}", site.path("spec")));
+    site.lose_map();
+    site.restore("nightly");
+    assert_eq!(site.luns(), [(0, kept)]);
+}
+
+#[test]
+fn number_that_the_backup_has_in_quarantine_is_held_after_a_loss() {
+    let mut site = Site::new();
+    site.log_in();
+    let old = site.mapped("old", TARGET, "--lun 0");
+    site.run(&format!("lun unmap {TARGET} {old}"));
+    site.back_up("nightly");
+    site.lose_map();
+    site.restore("nightly");
+    let map = site.f.runtime.block_on(site.f.store().load()).unwrap();
+    let entry = map.all_quarantined_luns().next().unwrap();
+    assert!(entry.is_held() && entry.gone.as_ref().unwrap().was == old);
+}
+
+#[test]
+fn backup_from_between_two_losses_is_checked_although_the_map_has_passed_its_epoch() {
+    let mut site = Site::new();
+    let old = site.mapped("old", TARGET, "--lun 0");
+    site.back_up("monday");
+    site.lose_map();
+    site.restore("monday");
+    let late = site.mapped("late", TARGET, "--lun 1");
+    site.back_up("tuesday");
+    site.run(&format!("lun unmap {TARGET} {late}"));
+    site.lose_map();
+    site.restore("monday");
+    for n in 0..8 {
+        site.run(&format!("host add {TARGET} {HOST}{n}"));
+    }
+    site.restore("tuesday");
+    assert_eq!(site.luns(), [(0, old)]);
+}
+
+#[test]
+fn failback_maps_a_disk_that_has_got_a_new_id_at_the_other_site() {
+    let mut site = Site::new();
+    let disk = site.mapped("late", TARGET, "--lun 1");
+    // The site was lost with this login, and its daemon has not run since.
+    site.log_in();
+    let origin = site.f.store().origin();
+    let then = |map: &LusMap, change| match change {
+        Change::Make { increment, .. } => map.apply(&increment).unwrap(),
+        Change::Already { message } => panic!("{message}"),
+    };
+    let (target, lu): (_, LuName) = (TARGET.parse().unwrap(), disk.parse().unwrap());
+    let LuName::Rbd(image) = lu.clone() else { panic!("{disk} is an image") };
+    let add = AddLu::new(LuId(Uuid::from_u128(1)), Backend::Rbd { image, image_id: "a1".to_owned() });
+    let map = LusMap::create(&change::create(Uuid::from_u128(7), &origin)).unwrap();
+    let map = then(&map, change::lu::add(&map, &origin, &add).unwrap());
+    let map = then(&map, change::target::create(&map, &origin, &target, false).unwrap());
+    let request = MapLun { target, lu, lun: Lun::new(1), host: None, deleted: false, read_only: false };
+    let map = then(&map, change::lun::map(&map, &origin, &request, &Logins::default()).unwrap());
+    std::fs::write(site.path("other-site"), Backup::new(map, 0).to_text()).unwrap();
+    let said = site.restore("other-site");
+    assert_eq!(site.luns(), [(1, disk)], "{said}");
 }
 
 #[test]

@@ -29,8 +29,9 @@ pub(super) const ON_ANOTHER_CLUSTER: [&str; 2] = [
 /// The warning for a restore that has ended mappings without a note.
 pub(super) const UNNOTED: &str = "some images could not record that their mappings have ended; take a new backup, because \
                                   an older one would bring those mappings back";
-const NEWER_LUNS: &str = "hosts may still know disks that were mapped after the backup; if you map such a disk again, give \
-                          it its old number with --lun, or log its hosts out first";
+const NEWER_LUNS: &str = "hosts may still know the disks that were mapped after the backup, and would write to any disk that \
+                          gets such a LUN; before you or the REST API map another disk, map those disks again with their \
+                          old --lun, or log their hosts out";
 const OLD_BACKUP: &str = "the backup is from a version that has kept no reservations and no ended mappings in the images. \
                           Unless a daemon has kept running, log out each host whose LUNs that version has changed since \
                           the backup, and keep fenced hosts away";
@@ -43,8 +44,8 @@ pub(super) fn unmapped_lun(restored: &LusMap, lun: &LunMapping) -> String {
     )
 }
 
-/// Describes the state that the pool has lost with the map, and that `backup` lacks. Call this before the daemons get the
-/// restored map, because they then create new records.
+/// Describes the state that the pool has lost with the map, and that `backup` lacks. Call this before the restore writes
+/// anything.
 pub(super) async fn lost_state(session: &Session, backup: &LusMap) -> Vec<String> {
     timeout(SURVEY_TIMEOUT, find_lost_state(session, backup)).await.unwrap_or_else(|_| {
         vec![
@@ -54,15 +55,13 @@ pub(super) async fn lost_state(session: &Session, backup: &LusMap) -> Vec<String
 }
 
 async fn find_lost_state(session: &Session, backup: &LusMap) -> Vec<String> {
-    let mut missing = 0;
-    for lu in backup.lus().filter(|lu| backup.placement(&lu.id).is_some()) {
-        missing += usize::from(matches!(session.record(&lu.id).await, Ok(None)));
-    }
+    // The LU records do not show whether the pool has lost more than the map, because running owners store them again.
+    let has_served = backup.lus().any(|lu| backup.placement(&lu.id).is_some());
     let mut notes = Vec::from_iter(backup.targets().next().map(|_| NEWER_LUNS.to_owned()));
     if backup.daemons().any(|daemon| daemon.state.is_up() && is_older(&daemon.version, NOTES_SINCE)) {
         notes.push(OLD_BACKUP.to_owned());
     }
-    if missing > 0 && session.remembered().await.is_ok_and(|all| all.iter().next().is_none()) {
+    if has_served && session.remembered().await.is_ok_and(|all| all.iter().next().is_none()) {
         notes.push(
             "the restrictions that were remembered since the backup are lost, if there were any".to_owned(),
         );
@@ -70,7 +69,7 @@ async fn find_lost_state(session: &Session, backup: &LusMap) -> Vec<String> {
     let catalog =
         session.store().objects().read(SNAPSHOTS_OBJECT, Read { xattrs: true, ..Read::default() }).await;
     let may_have_had_one =
-        missing > 0 || backup.disk_groups().next().is_some() || backup.schedules().next().is_some();
+        has_served || backup.disk_groups().next().is_some() || backup.schedules().next().is_some();
     if may_have_had_one && catalog.is_err_and(|error| error.is_not_found()) {
         notes.push(
             "the pool has no snapshot catalog, and a backup has none either. Earlier group snapshots and scheduled snapshots \

@@ -59,8 +59,10 @@ pub(super) async fn withhold(
     }));
     messages.sort();
     messages.dedup();
-    let withheld =
-        withheld.into_iter().map(|lun| Withheld { key: lun.key(), has_ended: ended.contains(&lun.key()) });
+    // The record of logins may be lost too. A host that reconnects would then count as new, and no longer reserve a number.
+    let quarantined = restored.all_quarantined_luns().filter(|it| restored.target(&it.target).is_some());
+    let withheld = withheld.into_iter().chain(quarantined);
+    let withheld = withheld.map(|lun| Withheld { key: lun.key(), has_ended: ended.contains(&lun.key()) });
     let withheld = Vec::from_iter(withheld);
     Ok((restored.without_luns(&withheld, &session.store().origin())?, messages))
 }

@@ -254,6 +254,8 @@ impl Step<'_> {
                 format!("image {} has snapshots; remove them first: {purge}", disk.spec),
             ));
         }
+        // A restore trusts the old image's notes as soon as it has no migration record.
+        ended_luns::carry_over((&disk.pool, &disk.image_id), (&self.from, old_id)).await?;
         // librbd refuses to write to the source of a migration, so remove the migration record from the old image
         // first.
         if self.from.migration(old_id).await?.is_some() {
