@@ -137,8 +137,6 @@ pub const BEING_READ: &str = "waiting for a reader: ";
 pub const BEING_MIRRORED: &str = "waiting for a reader: the disk is mirrored";
 /// The reason in [`MemberOutcome::Failed`] if a snapshot would be half erased.
 pub const BEING_ERASED: &str = "a host has not finished erasing the disk; wait for its SANITIZE or FORMAT UNIT, or repeat one that has failed";
-/// Begins that reason if the owner has refused the snapshot for a cause that can pass.
-pub const REFUSED: &str = "the owner refused the snapshot, because ";
 
 /// The outcome of a [`SnapshotStep`] for one member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

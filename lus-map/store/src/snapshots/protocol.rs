@@ -92,11 +92,22 @@ pub enum SnapshotError {
     /// Another attempt took the name, or the leader aborted this one because it took too long.
     #[error("the attempt took too long, or another one has taken its name")]
     Superseded,
+    /// Every member was ready, but the attempt failed, as when its hold has run out. It has left nothing, and another may
+    /// succeed.
+    #[error("{0}")]
+    Aborted(Box<SnapshotError>),
     /// The attempt failed, and some of its snapshots may still exist.
     #[error(
         "{0}; the leader removes the attempt's snapshots when their disks are served, and no mirror needs them"
     )]
     NotCleanedUp(Box<SnapshotError>),
+}
+
+impl SnapshotError {
+    /// Marks the failure of a member in an attempt that has begun.
+    fn aborted(self) -> Self {
+        if matches!(self, Self::Member { .. }) { Self::Aborted(Box::new(self)) } else { self }
+    }
 }
 
 /// The daemon instance that confirmed a step, by member.
@@ -136,7 +147,7 @@ impl MapStore {
                 // No snapshot was requested, so nothing needs confirmation. This step only ends the other holds early.
                 let _ = self.step(map, &set, SnapshotStep::Release, None).await;
                 let _ = catalog.forget(&set).await;
-                return Err(error);
+                return Err(error.aborted());
             }
         };
         let created = self.step(map, &set, SnapshotStep::Create, Some(&holders)).await;
@@ -153,7 +164,7 @@ impl MapStore {
             },
         };
         match self.discard_snapshot(map, &set, new.cleanup_timeout).await {
-            Ok(true) => Err(error),
+            Ok(true) => Err(error.aborted()),
             // The commit had an unknown outcome, and was applied.
             Ok(false) => Ok(taken),
             Err(_) => Err(SnapshotError::NotCleanedUp(Box::new(error))),

@@ -106,7 +106,8 @@ async fn no_snapshot_is_requested_unless_io_is_paused_on_every_disk_of_the_group
     let site =
         Site::start(|step, n| (step != SnapshotStep::Hold || n == 0).then_some((1, MemberOutcome::Done)))
             .await;
-    assert!(site.take("s").await.unwrap_err().to_string().starts_with("rbd/d1: "));
+    let error = site.take("s").await.unwrap_err();
+    assert!(matches!(error, SnapshotError::Aborted(_)) && error.to_string().starts_with("rbd/d1: "));
     assert_eq!(*site.steps.lock(), [SnapshotStep::Check, SnapshotStep::Hold, SnapshotStep::Release]);
     assert_eq!(site.counts().await, (0, 0));
 }

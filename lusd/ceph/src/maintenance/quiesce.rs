@@ -4,8 +4,8 @@
 //! in an answer fails the snapshot. Only one with `--skip-quiesce` does not ask. The owner agrees after these steps:
 //!
 //! 1. Every watcher answers a probe. A dead client's watch would delay the snapshot for 30 s while writes are held.
-//! 2. A [mirror snapshot](super::mirror_snapshots) would not harm the copy.
-//! 3. The writes that are [in preparation](super::preparations) have been submitted.
+//! 2. The writes that are [in preparation](super::preparations) have been submitted.
+//! 3. A [mirror snapshot](super::mirror_snapshots) would not harm the copy.
 //! 4. New writes are [held](super::write_hold), and a flush has completed. librbd itself does not wait for the writes in
 //!    its QoS throttle (`rbd_qos_*`), which would land after the snapshot even if their host was fenced before it.
 //! 5. The image has no mark of an erase. A later erase has to wait, as any write does.
@@ -46,8 +46,7 @@ pub(super) struct Timeouts {
     pub(super) hold: Duration,
     /// How long they are held for the last flush, beyond twice the time of one without a hold.
     pub(super) slack: Duration,
-    /// How long after the quiesce its end may come. librbd always sends one, and blocks writes itself while it waits for
-    /// Ceph.
+    /// How long the owner waits for the end of a quiesce, before it uses a flush to find the snapshot's end.
     pub(super) unquiesce: Duration,
     /// The same after a loss of the watch, in which the end may have been missed.
     pub(super) lost_watch: Duration,
@@ -153,13 +152,13 @@ impl<N: Notify> Quiesces<N> {
         }
     }
 
-    /// Blocks until a quiesce has ended, or until its deadline.
-    fn wait_for_end(&self, id: RequestId) {
+    /// Blocks until a quiesce has ended. Returns false at its deadline.
+    fn wait_for_end(&self, id: RequestId) -> bool {
         let mut running = self.running.lock();
         while let Some(deadline) = running.get(&id).map(|it| it.deadline).filter(|it| *it > Instant::now()) {
             self.changed.wait_until(&mut running, deadline);
         }
-        running.remove(&id);
+        running.remove(&id).is_none()
     }
 }
 
@@ -248,7 +247,12 @@ impl<C: Ceph> HeaderWatch<C> {
         }
         drop(image);
         quiesces.answer(id, verdict);
-        quiesces.wait_for_end(id);
+        if !quiesces.wait_for_end(id) && verdict.is_ok() {
+            // librbd blocks a flush, as it does a write, until a running snapshot is fixed (`WriteBlockImageDispatch`).
+            if let Some(flushed) = self.ceph.image().and_then(|image| image.start_flush().ok()) {
+                let _ = flushed.recv();
+            }
+        }
         // librbd announces a snapshot only after its end, and only if it has succeeded.
         let announce = || {
             let watch = self.clone();
@@ -270,13 +274,19 @@ impl<C: Ceph> HeaderWatch<C> {
         let remaining = || timeouts.flush.saturating_sub(begun.elapsed()).max(timeouts.hold);
         self.wait_for_watchers(begun)?;
         // The completion of the previous request has arrived before the probe.
-        if self.quiesces.mirror_requests.any() {
-            self.ask(remaining(), |ceph| async move { ceph.mirror_refusal().await })?.map_or(Ok(()), Err)?;
-        }
+        let is_for_mirror = self.quiesces.mirror_requests.any();
+        // A snapshot can be removed during a long wait, so this check directly precedes each hold.
+        let check_mirror = || {
+            if !is_for_mirror {
+                return Ok(());
+            }
+            self.ask(remaining(), |ceph| async move { ceph.mirror_refusal().await })?.map_or(Ok(()), Err)
+        };
         let _ = notice.recv_timeout(timeouts.notice.saturating_sub(begun.elapsed()));
         if !image.unsubmitted().wait(remaining()) {
             return Err(SlowWrites);
         }
+        check_mirror()?;
         match self.hold_and_drain(image, timeouts.hold) {
             Err(SlowWrites | Unchecked) => self.hold.release(),
             verdict => return verdict,
@@ -284,7 +294,9 @@ impl<C: Ceph> HeaderWatch<C> {
         // Where every write takes this long, the hold delays a new one little more than the queue would.
         let measured = Instant::now();
         self.drain(image, remaining())?;
-        self.hold_and_drain(image, (2 * measured.elapsed() + timeouts.slack).min(remaining()))
+        let timeout = 2 * measured.elapsed() + timeouts.slack;
+        check_mirror()?;
+        self.hold_and_drain(image, timeout.min(remaining()))
     }
 
     fn wait_for_watchers(&self, begun: Instant) -> Verdict {

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lus_map::request::{
-    BEING_ERASED, BEING_MIRRORED, BEING_READ, MemberOutcome, REFUSED, SnapshotRequest, SnapshotStep,
+    BEING_ERASED, BEING_MIRRORED, BEING_READ, MemberOutcome, SnapshotRequest, SnapshotStep,
 };
 use lus_map::{Code, HealthSubject, LuId, LusMap};
 use lusd_block::erase::EraseWatch;
@@ -361,7 +361,7 @@ impl Steps {
             let refusal = self.image.refusals().and_then(|refusals| *refusals.borrow());
             match refusal.filter(|_| error.errno() == Errno::EBUSY) {
                 Some(SnapshotRefusal::Erase) => BEING_ERASED.to_owned(),
-                Some(refusal) => format!("{REFUSED}{refusal}"),
+                Some(refusal) => format!("the owner refused the snapshot, because {refusal}"),
                 None => error.to_string(),
             }
         })

@@ -10,6 +10,7 @@ use lusd_safeguards::{MirrorWait, may_be_in_transfer, mirror_wait};
 use tokio::time::{Instant, sleep};
 
 use super::disk::Disk;
+use super::snap::patience::Patience;
 use crate::cli::error::{Failure, Result};
 use crate::cli::output::print_stderr;
 use crate::cluster::session::Session;
@@ -39,6 +40,7 @@ impl Disk {
     /// have claimed the disk. Returns whether it had to wait.
     pub(super) async fn until_mirrored(&self, snapshots: &[SnapshotEntry]) -> Result<bool> {
         let (deadline, mut has_waited) = (Instant::now() + TRANSFER_TIMEOUT, false);
+        let mut patience = Patience::new();
         while let Some(wait) = self.mirror_wait(snapshots).await? {
             if wait == MirrorWait::Peer || Instant::now() >= deadline {
                 return Err(self.needed_by_mirror(wait));
@@ -55,7 +57,11 @@ impl Disk {
                 self.pool.require_room().await.map_err(failed)?;
                 let taken =
                     self.with(OpenMode::ReadWrite, async |image| Ok(image.create_mirror_snapshot().await));
-                taken.await?.map_err(failed)?;
+                match taken.await? {
+                    Ok(()) => {}
+                    Err(error) if error.errno() == Errno::EBUSY && patience.wait(&error).await => {}
+                    Err(error) => return Err(failed(error)),
+                }
             }
             sleep(TRANSFER_POLL).await;
         }

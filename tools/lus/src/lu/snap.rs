@@ -231,7 +231,7 @@ impl Disk {
         // In a full pool, librbd would take the snapshot and mark its object map as invalid.
         self.pool.require_room().await?;
         self.pool.rewind_access_time(&self.image_id).await?;
-        let patience = Patience::new();
+        let mut patience = Patience::new();
         loop {
             match self.with(OpenMode::ReadWrite, async |image| Ok(image.create_snapshot(name).await)).await? {
                 Ok(()) => return Ok(created()),
@@ -243,7 +243,7 @@ impl Disk {
             marks::check_not_erasing(self).await?;
             let silent = self.pool.silent_watcher(&self.image_id).await?;
             let cause = silent.map_or(SnapshotRefusal::SlowWrites, SnapshotRefusal::SilentWatcher);
-            let why = format!("the owner of {spec} refused the snapshot, because {cause}");
+            let why = format!("the owner of {spec} refused the snapshot, probably because {cause}");
             if !patience.wait(&why).await {
                 return Err(Failure::new(Errno::EBUSY, why));
             }
@@ -305,12 +305,13 @@ impl Disk {
         if entries.is_empty() {
             return Ok(());
         }
+        let mut has_waited = false;
         if !force {
             self.check_mirror_runs(&entries).await?;
-            self.until_unread(session, &entries).await?;
+            has_waited = self.until_unread(session, &entries).await?;
         }
         session.claimed()?;
-        let has_waited = match force {
+        has_waited |= match force {
             true => self.mirror_needs(&entries).await? && self.until_transfer_ends().await?,
             false => self.until_mirrored(&entries).await?,
         };

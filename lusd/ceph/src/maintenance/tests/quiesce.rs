@@ -76,6 +76,13 @@ fn complete_flush(ceph: &Fake) {
     ceph.state().flushes.as_mut().unwrap().pop().unwrap().send(()).unwrap();
 }
 
+fn request_mirror_snapshot(ceph: &Fake) {
+    let (name, namespace) = ([0; 4], [1, 1, 4, 0, 0, 0, 3, 0, 0, 0]);
+    let id = [CLIENT, 0, 0].map(u64::to_le_bytes).concat();
+    let body = [&CREATE_SNAPSHOT.to_le_bytes()[..], &name, &namespace, &id].concat();
+    ceph.deliver(CLIENT, [&[7, 1][..], &(body.len() as u32).to_le_bytes(), &body].concat());
+}
+
 fn refusal(watch: &HeaderWatch<Fake>) -> Option<SnapshotRefusal> {
     *watch.quiesces.refusal.borrow()
 }
@@ -156,10 +163,7 @@ fn snapshot_waits_for_a_silent_watcher_before_it_holds_writes() {
 fn mirror_is_checked_only_from_a_request_for_a_mirror_snapshot_until_its_completion() {
     let Fixture { ceph, watch, .. } = &Fixture::new(PATIENT);
     ceph.state().mirror_refusal = Some(SnapshotRefusal::Backlog);
-    let (name, namespace) = ([0; 4], [1, 1, 4, 0, 0, 0, 3, 0, 0, 0]);
-    let id = [CLIENT, 0, 0].map(u64::to_le_bytes).concat();
-    let body = [&CREATE_SNAPSHOT.to_le_bytes()[..], &name, &namespace, &id].concat();
-    ceph.deliver(CLIENT, [&[7, 1][..], &(body.len() as u32).to_le_bytes(), &body].concat());
+    request_mirror_snapshot(ceph);
     ceph.report(QUIESCE, OWNER);
     ceph.expect(&["ack", "probe", "check mirror", BUSY]);
     assert_eq!(refusal(watch), Some(SnapshotRefusal::Backlog));
@@ -168,6 +172,18 @@ fn mirror_is_checked_only_from_a_request_for_a_mirror_snapshot_until_its_complet
     ceph.expect(&["ack", "ack"]);
     ceph.report(QUIESCE, OTHER_CLIENT);
     ceph.expect(&QUIESCED);
+}
+
+#[test]
+fn mirror_is_checked_again_after_a_slow_flush() {
+    let Fixture { ceph, .. } = &Fixture::new(Timeouts { hold: ZERO, ..PATIENT });
+    ceph.state().flushes = Some(Vec::new());
+    request_mirror_snapshot(ceph);
+    ceph.report(QUIESCE, OWNER);
+    ceph.expect(&["ack", "probe", "check mirror", "flush", "flush"]);
+    ceph.state().mirror_refusal = Some(SnapshotRefusal::Untrimmed);
+    complete_flush(ceph);
+    ceph.expect(&["read mark", "check mirror", BUSY]);
 }
 
 #[test]
@@ -212,16 +228,16 @@ fn writes_wait_for_a_new_announcement_if_a_refresh_may_have_overlapped_the_snaps
         write(&owner);
     }));
     ceph.report(QUIESCE, CLIENT);
-    ceph.expect(&[&QUIESCED[..], &["announce"]].concat());
+    ceph.expect(&[&QUIESCED[..], &["flush", "announce"]].concat());
     watch.hold.note_announcement();
     ceph.expect(&["write"]);
     // The old answer does not cover that write.
     ceph.report(QUIESCE, CLIENT);
-    ceph.expect(&QUIESCED);
+    ceph.expect(&[&QUIESCED[..], &["flush"]].concat());
 }
 
 #[test]
-fn lost_watch_and_close_release_the_held_writes() {
+fn held_writes_are_released_by_a_close_or_by_a_flush_after_a_lost_watch() {
     for is_closed in [false, true] {
         let lost_watch = if is_closed { NEVER } else { ZERO };
         let Fixture { ceph, watch, .. } = &Fixture::new(Timeouts { lost_watch, ..PATIENT });
@@ -233,7 +249,11 @@ fn lost_watch_and_close_release_the_held_writes() {
             ceph.expect(&["unwatch", "write"]);
         } else {
             let _no_renewal = ceph.0.stall.blocking_lock();
+            ceph.state().flushes = Some(Vec::new());
             ceph.lose_watch();
+            ceph.expect(&["flush"]);
+            ceph.expect_silence();
+            complete_flush(ceph);
             ceph.expect(&["write"]);
         }
     }

@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use lus_map::change::disk_group;
-use lus_map::request::REFUSED;
 use lus_map::snapshot_set::{SET_NAME_BYTES_MAX, SetState, SnapshotSet, is_set_name};
 use lus_map::{DiskGroup, GroupName, LuId, LusMap, Refusal, SnapshotScope, command};
 use lus_map_store::{NewSet, SnapshotError, TakenSet};
 use lusd_ceph::{Errno, SnapshotRefusal};
 use serde_json::{Value, json};
+use tokio::time::timeout;
 
 use crate::cli::error::{Failure, Kind, Result};
 use crate::cli::fail_if_exists::{EXISTED, FailIfExists};
@@ -39,7 +39,7 @@ const CREATE_EXAMPLES: &str = "Examples:\
  --fail-if-exists.\
  \n\nThe daemons hold I/O on all members for about a second, and for 2.6 s at most. The snapshots contain what the disks \
  would after a power failure of the host. Every member must be served. If an owner changes or the hold runs out, the \
- command fails with EAGAIN, leaves no snapshot, and can be repeated.\
+ command retries for two minutes. It then fails with EAGAIN, leaves no snapshot, and can be repeated.\
  \n\nIf Ceph does not answer, writes to a member whose snapshot has begun stay blocked until it does, and a move or release \
  of that member waits for up to 60 s.";
 
@@ -262,8 +262,7 @@ async fn create(session: &Session, name: &GroupName, snapshot: &str) -> Result<R
         }
         Err(SnapshotError::Store(error)) => Err(error.into()),
         Err(error) => {
-            let (errno, why) = match tokio::time::timeout(FULL_POOL_TIMEOUT, full_pool(session, &group)).await
-            {
+            let (errno, why) = match timeout(FULL_POOL_TIMEOUT, full_pool(session, &group)).await {
                 Ok(Some(full)) => (Errno::ENOSPC, full.to_string()),
                 _ => (Errno::EAGAIN, error.to_string()),
             };
@@ -272,26 +271,25 @@ async fn create(session: &Session, name: &GroupName, snapshot: &str) -> Result<R
     }
 }
 
-/// Takes the snapshot, and repeats that while an owner refuses it for a cause that can pass.
+/// Takes the snapshot, and repeats an attempt that has failed for a cause that can pass.
 async fn take_patiently(
     session: &Session,
     map: &LusMap,
     group: &DiskGroup,
     new: NewSet,
 ) -> std::result::Result<TakenSet, SnapshotError> {
-    let patience = Patience::new();
+    let mut patience = Patience::new();
     loop {
         // An owner waits for a silent watcher, which would use up the hold of all members.
-        let error = match tokio::time::timeout(WATCHERS_TIMEOUT, silent_watcher(session, group)).await {
+        let error = match timeout(WATCHERS_TIMEOUT, silent_watcher(session, group)).await {
             Ok(Some(error)) => error,
             _ => match session.store().take_snapshot(map, new.clone()).await {
-                Err(SnapshotError::Member { lu, why }) if why.contains(REFUSED) => {
-                    SnapshotError::Member { lu, why }
-                }
+                Err(error @ SnapshotError::Aborted(_)) => error,
                 result => return result,
             },
         };
-        if !patience.wait(&error).await {
+        let is_full = matches!(timeout(FULL_POOL_TIMEOUT, full_pool(session, group)).await, Ok(Some(_)));
+        if is_full || !patience.wait(&error).await {
             return Err(error);
         }
     }

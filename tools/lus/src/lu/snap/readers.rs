@@ -16,7 +16,7 @@ const TIMEOUT: Duration = Duration::from_secs(200);
 const POLL: Duration = Duration::from_secs(2);
 
 impl Disk {
-    /// Waits until Ceph shows no client that may be reading one of `snapshots`.
+    /// Waits until Ceph shows no client that may be reading one of `snapshots`. Returns whether it had to wait.
     ///
     /// # Errors
     /// EBUSY if such a client stays.
@@ -24,14 +24,15 @@ impl Disk {
         &self,
         session: &Session,
         snapshots: &[SnapshotEntry],
-    ) -> Result<()> {
-        let Some(oldest) = snapshots.iter().map(|it| it.id).min() else { return Ok(()) };
+    ) -> Result<bool> {
+        let Some(oldest) = snapshots.iter().map(|it| it.id).min() else { return Ok(false) };
         let (spec, deadline, mut told) = (&self.spec, Instant::now() + TIMEOUT, None);
         while let Some(sign) = self.sign_of_reader(session, oldest).await? {
             if Instant::now() >= deadline {
                 let why = format!(
                     "a snapshot of {spec} may be in use, because {sign}; its reader would get wrong data; repeat the \
-                     command later, or pass --yes-i-really-mean-it; see doc/snapshots.md"
+                     command later, or pass --yes-i-really-mean-it, which can also replace a mirrored disk's copy; to exempt \
+                     rbd-mirror or a clone's user, see doc/snapshots.md"
                 );
                 return Err(Failure::new(Errno::EBUSY, why));
             }
@@ -41,7 +42,7 @@ impl Disk {
             }
             sleep(POLL).await;
         }
-        Ok(())
+        Ok(told.is_some())
     }
 
     async fn sign_of_reader(&self, session: &Session, snapshot_id: u64) -> Result<Option<String>> {
