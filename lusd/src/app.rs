@@ -23,7 +23,7 @@ use std::time::Duration;
 use anyhow::{Context, anyhow, bail};
 use lus_map::{Code, HealthSubject, InstanceKey};
 use lus_map_store::{LoginStore, MapStore, RecordStore, SecretWatch, StoreError};
-use lusd_ceph::Cluster;
+use lusd_ceph::{Cluster, WallClock};
 use lusd_common::health::HealthChecks;
 use lusd_control::control_plane::{
     ControlPlane, DisabledRules, MapFollower, SHUTDOWN_TIMEOUT, Settings, Setup, TaskKind,
@@ -40,7 +40,6 @@ use lusd_control::rados::Rados;
 use lusd_control::rados::clients::DataClient;
 use lusd_control::rados::librbd::{self, Ceph};
 use lusd_control::self_isolation::SelfIsolation;
-use lusd_control::wall_clock::WallClock;
 use lusd_nvme_tcp::ports::Ports;
 use lusd_peer::{HeartbeatThread, Peers};
 use lusd_rbd::fence_proof::LibradosProofs;

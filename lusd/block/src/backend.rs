@@ -143,6 +143,11 @@ pub trait Backend: Any + Send + Sync {
         Box::pin(ready(Ok(())))
     }
 
+    /// Whether the back end itself delays operations now. A slow one is then no sign of a hang.
+    fn delays_operations(&self) -> bool {
+        false
+    }
+
     /// The allocated extents of a byte range as (offset, length), in ascending order, for GET LBA STATUS.
     fn extents(&self, offset: u64, len: u64) -> BackendFuture<Vec<(u64, u64)>>;
 

@@ -59,6 +59,7 @@ pub use rados::pool::{Locker, Pool, READ_MAX_BYTES};
 pub use rados::pool_limit::PoolSemaphores;
 pub use rados::pool_space::{PoolSpace, ProbeMark};
 pub use rados::usage::PoolUsage;
+pub use rados::wall_clock::WallClock;
 pub use rados::watch::{NOTIFY_MAX_BYTES, Notify, NotifyAck, NotifyReply, Watch, WatchEvent, WatcherId};
 pub use rbd::admin::{CreateOptions, Features, ImageSpec, MirrorState};
 pub use rbd::chain::{Ancestor, Chain, Hazard, Missing, UsedPool};

@@ -19,5 +19,6 @@ pub(crate) mod pool_space;
 pub(crate) mod raw_operation;
 pub(crate) mod request;
 pub(crate) mod usage;
+pub(crate) mod wall_clock;
 pub(crate) mod watch;
 pub(crate) mod watchers;

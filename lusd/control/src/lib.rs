@@ -24,5 +24,4 @@ pub mod portals;
 pub mod rados;
 mod recovery;
 pub mod self_isolation;
-pub mod wall_clock;
 pub mod watchdog;

@@ -85,6 +85,8 @@ pub(crate) struct Header {
     pub(crate) may_have_unlisted: bool,
     /// Whether the image is a clone or is migrating.
     pub(crate) has_parent: bool,
+    /// An object that begins at or after this offset has no data of the parent.
+    pub(crate) overlap: u64,
     /// Whether librbd copies an object up after it has read from the parent.
     pub(crate) copies_on_read: bool,
     pub(crate) has_snapshots: bool,
@@ -219,6 +221,7 @@ impl Osds for RadosImage {
             has_holes: is_plain(&header) && header.head_parent().is_none(),
             may_have_unlisted: sequence != 0 && header.features.contains(Features::OBJECT_MAP),
             has_parent,
+            overlap: if header.migration.is_some() { u64::MAX } else { header.overlap },
             copies_on_read,
             has_snapshots: !snapshots.is_empty(),
             is_mirrored: snapshots.contains(&SnapshotKind::Mirror),

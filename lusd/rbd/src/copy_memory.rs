@@ -6,14 +6,18 @@
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::Instant;
 
 /// The limit for a pool is `lus_data_memory` divided by this number.
 const POOL_DIVISOR: u64 = 8;
 /// The limit for an image is that of its pool divided by this number.
 const IMAGE_DIVISOR: u64 = 4;
+/// How long a turn counts as recent. It exceeds the interval of the search for hung I/O.
+const RECENT: Duration = Duration::from_secs(15);
 
 /// The limits of one daemon.
 pub struct CopyMemory {
@@ -40,6 +44,8 @@ impl CopyMemory {
             image: Limit { bytes: image_bytes, free: Arc::new(Semaphore::new(image_bytes as usize)) },
             pool: Limit { bytes: self.pool_bytes, free },
             object_bytes,
+            waiting: Arc::default(),
+            last_turn: Mutex::default(),
         }
     }
 }
@@ -68,6 +74,10 @@ pub struct CopyShare {
     image: Limit,
     pool: Limit,
     object_bytes: u64,
+    /// Each request that waits for the pool's limit has a clone.
+    waiting: Arc<()>,
+    /// When [`Self::take`] has last returned.
+    last_turn: Mutex<Option<Instant>>,
 }
 
 /// Memory for copy-ups, which is free again when this value is dropped.
@@ -88,7 +98,17 @@ impl CopyShare {
     /// Waits for the memory for this many objects. Requests are served in order.
     pub(crate) async fn take(&self, objects: usize) -> Taken {
         let bytes = objects as u64 * self.object_bytes;
-        [self.image.take(bytes).await, self.pool.take(bytes).await]
+        let of_image = self.image.take(bytes).await;
+        let _waiting = self.waiting.clone();
+        let of_pool = self.pool.take(bytes).await;
+        *self.last_turn.lock() = Some(Instant::now());
+        [of_image, of_pool]
+    }
+
+    /// Whether a request waits for the memory of other images, or has had its turn recently. A command with many objects needs
+    /// many turns, and so can take minutes.
+    pub(crate) fn is_taking_turns(&self) -> bool {
+        Arc::strong_count(&self.waiting) > 1 || self.last_turn.lock().is_some_and(|at| at.elapsed() < RECENT)
     }
 }
 

@@ -19,7 +19,7 @@ use lusd_ceph::{Errno, Error};
 use crate::ceph::{Header, Librbd};
 use crate::copy_memory::{CopyShare, Taken};
 use crate::listed_objects::GrowingTable;
-use crate::object_parts::{Part, parts};
+use crate::object_parts::{Part, first_unit, parts};
 use crate::space::Room;
 use crate::stored_image::StoredImage;
 
@@ -79,6 +79,11 @@ impl<L: Librbd> CopyUps<L> {
         self.parent.as_ref().is_some_and(|parent| parent.is_clone)
     }
 
+    /// See [`CopyShare::is_taking_turns`].
+    pub(crate) fn is_taking_turns(&self) -> bool {
+        self.parent.as_ref().is_some_and(|parent| parent.memory.is_taking_turns())
+    }
+
     /// Admits an access that can start at once, with the memory that it needs. Call the function inside a tokio runtime.
     #[inline]
     pub(crate) fn try_prepare(
@@ -124,11 +129,15 @@ impl<L: Librbd> CopyUps<L> {
             Err(Error::Malformed { .. }) => return Ok(None),
             described => described.map_err(|error| error.errno())?,
         };
-        let Header { has_parent, has_snapshots, copies_on_read, size, .. } = description.header;
+        let Header { has_parent, has_snapshots, copies_on_read, overlap, size, .. } = description.header;
         let is_copying = has_parent && (access != Access::Read || copies_on_read);
         let Some(parent) = self.parent.as_ref().filter(|_| is_copying) else { return Ok(None) };
         let has_snapshots = has_snapshots || is_taking_snapshot;
-        let objects = Vec::from_iter(self.copied(image, range, has_snapshots || access == Access::Read));
+        // A clone that has grown has nothing to copy in its new part, and its overlap never grows again.
+        let (objects, beyond): (Vec<_>, Vec<_>) = self
+            .copied(image, range, has_snapshots || access == Access::Read)
+            .partition(|part| first_unit(image.layout(), part.object) < overlap);
+        self.done.insert(image.layout(), size, beyond.iter().map(|part| part.object));
         let (missing, existing): (Vec<_>, Vec<_>) =
             description.sizes_of(&objects).await?.into_iter().partition(|(_, size)| size.is_none());
         self.done.insert(image.layout(), size, existing.iter().map(|(part, _)| part.object));

@@ -299,6 +299,10 @@ impl Backend for RbdBackend {
         Box::pin(self.stored.check_fence())
     }
 
+    fn delays_operations(&self) -> bool {
+        self.open.image.holds_writes() || self.copy_ups.is_taking_turns()
+    }
+
     fn extents(&self, offset: u64, len: u64) -> BackendFuture<Vec<(u64, u64)>> {
         let (image, fence) = (self.open.image.clone(), self.stored.check_fence());
         if self.open.space.awaits_replay(offset, len) {

@@ -373,6 +373,7 @@ mod tests {
                 object_prefix: String::new(),
                 data_pool_id: None,
                 parent: None,
+                overlap: 0,
                 migration: None,
                 metadata: Default::default(),
             };

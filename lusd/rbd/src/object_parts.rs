@@ -37,7 +37,7 @@ impl Part {
 }
 
 /// Returns the offset in the image of an object's first byte.
-fn first_unit(Layout { object_size, stripe_unit, stripe_count }: Layout, object: u64) -> u64 {
+pub(crate) fn first_unit(Layout { object_size, stripe_unit, stripe_count }: Layout, object: u64) -> u64 {
     object / stripe_count * object_size * stripe_count + object % stripe_count * stripe_unit
 }
 

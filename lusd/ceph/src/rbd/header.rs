@@ -56,6 +56,8 @@ pub struct ImageHeader {
     pub data_pool_id: Option<i64>,
     /// The parent that the image or one of its snapshots reads from.
     pub parent: Option<ParentLink>,
+    /// The number of leading bytes of the current data that may come from the parent.
+    pub overlap: u64,
     /// The live migration that the image is part of.
     pub migration: Option<Migration>,
     /// The image metadata that the caller asked for, plus the image's overrides of the [librbd options that LUS
@@ -175,14 +177,16 @@ impl<'a> Decoder<'a> {
 }
 
 impl ParentLink {
-    fn decode(raw: &[u8]) -> Option<Self> {
+    /// Also returns the overlap.
+    fn decode(raw: &[u8]) -> Option<(Self, u64)> {
         let (version, _, mut body) = Decoder(raw).versioned()?;
         let pool_id = i64::from_le_bytes(body.array()?);
         let namespace = if version >= 2 { body.string()? } else { String::new() };
         let (image_id, snapshot_id) = (body.string()?, body.u64()?);
         // Since version 2, a flag says whether the image's current data (the head) has a parent overlap.
         let used_by_head = version < 2 || body.byte()? != 0;
-        Some(Self { pool_id, namespace, image_id, snapshot_id, used_by_head })
+        let overlap = if used_by_head { body.u64()? } else { 0 };
+        Some((Self { pool_id, namespace, image_id, snapshot_id, used_by_head }, overlap))
     }
 }
 
@@ -262,9 +266,9 @@ impl ImageHeader {
             stripe_unit: number("stripe_unit").filter(|unit| *unit > 0).unwrap_or(object_size),
             stripe_count: number("stripe_count").unwrap_or(1).max(1),
         };
-        let parent = match omap.get("parent") {
-            Some(raw) => Some(ParentLink::decode(raw)?).filter(|parent| parent.pool_id >= 0),
-            None => None,
+        let (parent, overlap) = match omap.get("parent") {
+            Some(raw) => Some(ParentLink::decode(raw)?).filter(|(parent, _)| parent.pool_id >= 0).unzip(),
+            None => (None, None),
         };
         let migration = match omap.get("migration") {
             Some(raw) => Some(Migration::decode(raw)?),
@@ -285,6 +289,7 @@ impl ImageHeader {
             object_prefix: field("object_prefix")?.string()?,
             data_pool_id: number("data_pool_id").and_then(|id| i64::try_from(id).ok()),
             parent,
+            overlap: overlap.unwrap_or(0),
             migration,
             metadata: metadata_of(omap),
         })
@@ -428,9 +433,9 @@ mod tests {
         let old = versioned(1, &[&pool, &sized(b"12ab"), &snapshot, &overlap]);
         let new = versioned(2, &[&pool, &sized(b"blue"), &sized(b"12ab"), &snapshot, &[1], &overlap]);
         let flattened = versioned(2, &[&pool, &sized(b"blue"), &sized(b"12ab"), &snapshot, &[0]]);
-        assert_eq!(ParentLink::decode(&old), Some(link("", true)));
-        assert_eq!(ParentLink::decode(&new), Some(link("blue", true)));
-        assert_eq!(ParentLink::decode(&flattened), Some(link("blue", false)));
+        assert_eq!(ParentLink::decode(&old), Some((link("", true), 4096)));
+        assert_eq!(ParentLink::decode(&new), Some((link("blue", true), 4096)));
+        assert_eq!(ParentLink::decode(&flattened), Some((link("blue", false), 0)));
         for len in 0..new.len() {
             assert_eq!(ParentLink::decode(&new[..len]), None, "{len}");
         }

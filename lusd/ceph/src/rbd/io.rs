@@ -456,6 +456,11 @@ impl Image {
         errno.map_err(|errno| SubmitError { errno, buffers: OpBuffers::None })
     }
 
+    /// Whether a snapshot holds new changes back now.
+    pub fn holds_writes(&self) -> bool {
+        self.admit_change().is_err()
+    }
+
     /// If a snapshot holds new changes back now, returns a future that completes when it lets them pass.
     pub fn end_of_hold(&self) -> Option<impl Future<Output = ()> + Send + use<>> {
         let (sender, ended) = oneshot::channel::<()>();

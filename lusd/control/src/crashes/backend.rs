@@ -60,6 +60,10 @@ impl Backend for Attributed {
         Box::pin(with_lu(self.lu, self.inner.check_fence()))
     }
 
+    fn delays_operations(&self) -> bool {
+        self.inner.delays_operations()
+    }
+
     fn extents(&self, offset: u64, len: u64) -> BackendFuture<Vec<(u64, u64)>> {
         Box::pin(with_lu(self.lu, self.inner.extents(offset, len)))
     }

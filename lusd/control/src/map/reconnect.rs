@@ -20,7 +20,7 @@ use std::time::Duration;
 use lus_map::LusMap;
 use lus_map_store::{MapStore, MapWatch, StoreError};
 use lusd_block::service::BlockService;
-use lusd_ceph::{Cluster, ClusterOptions};
+use lusd_ceph::{Cluster, ClusterOptions, WallClock};
 use tracing::{debug, info};
 
 use self::causes::Cause;
@@ -28,7 +28,6 @@ use super::register::EndReason;
 use super::rolling_restart::RollingRestart;
 use crate::owner::missing_caps::MissingCaps;
 use crate::rados::clients::DataClients;
-use crate::wall_clock::WallClock;
 use crate::watchdog::Condition;
 
 /// Monitors are replaced one at a time, so a list of this age still has one that answers.

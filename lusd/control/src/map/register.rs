@@ -281,7 +281,7 @@ pub enum EndReason {
         /// Counts the hang against that LU.
         evidence: Box<Evidence>,
     },
-    /// The [wall clock](crate::wall_clock) was set back.
+    /// The [wall clock](lusd_ceph::WallClock) was set back.
     #[error("the clock was set back, which delays the timers and tickets of the RADOS clients")]
     ClockSetBack,
     /// The keyring has a new key. The monitors will reject the existing clients within hours.

@@ -40,6 +40,9 @@ use crate::rados::{Header, lock};
 /// How long a handover may block new commands while it waits for in-flight I/O. After that, I/O resumes and the
 /// handover is postponed. Shorter than initiators' command timeouts.
 const HOLD_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a handover waits for an unresponsive LU before it is postponed. The shards notice the end of a stall only with
+/// their next scan, once a second.
+const RESPONSIVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Initial backoff before retrying a handover whose in-flight I/O did not complete in time. Doubles with each retry.
 const BACKOFF_MIN: Duration = Duration::from_secs(30);
 /// Maximum backoff between handover attempts.
@@ -122,6 +125,7 @@ impl Task {
     /// the image, the snapshot worker has stopped, and the per-pool concurrency limit has a free permit.
     pub(super) fn ready(
         &self,
+        unit: &Unit,
         held: &Held,
         to: &DaemonId,
         backoff: &HandoverBackoff,
@@ -129,7 +133,7 @@ impl Task {
     ) -> HandoverReady {
         let stop_snapshots = snapshots.map(SnapshotWorker::stop);
         let (shared, lu, to) = (self.shared.clone(), self.wanted.borrow().lu.clone(), to.clone());
-        let header = held.header.clone();
+        let (header, slow_ops) = (held.header.clone(), unit.slow_ops.clone());
         let backoff = backoff.0.map(|(at, _)| at);
         Box::pin(async move {
             if let Some(at) = backoff {
@@ -140,6 +144,10 @@ impl Task {
             }
             if let Some(stop) = stop_snapshots {
                 stop.await?;
+            }
+            let deadline = Instant::now() + RESPONSIVE_TIMEOUT;
+            while slow_ops.is_unresponsive() && Instant::now() < deadline {
+                tokio::time::sleep(POLL_MAX).await;
             }
             Ok(shared.pool_limit.acquire(&lu).await)
         })

@@ -126,7 +126,7 @@ impl Task {
                     is_daemon,
                 ))
             });
-            let goal = to.as_ref().map(|to| self.ready(held, to, &later, snapshots.as_ref()));
+            let goal = to.as_ref().map(|to| self.ready(unit, held, to, &later, snapshots.as_ref()));
             let goal = goal.map_or(Goal::Stay, Goal::HandOver);
             match (self.monitor(unit, lu, held, epoch, client, goal).await, &to) {
                 (MonitorEvent::Lost, _) => return End::Lost,

@@ -2,6 +2,7 @@
 //!
 //! An OSD answers a client's requests for one object in order. So if it answers a probe through the LU's own client, no
 //! earlier request for that object is waiting in Ceph. This module probes each object that the overdue I/O can touch.
+//! It skips an LU whose back end delays I/O on purpose, for a snapshot or for the memory of copy-ups.
 //!
 //! That suffices for a report. A restart pauses the daemon's other LUs, so it needs more, for all of [`CERTAIN`]:
 //!
@@ -155,7 +156,8 @@ async fn probe_overdue(shared: &Shared, operations: Vec<InFlight>) -> BTreeMap<L
         let (Some(oldest), Some(lu), Some(cluster)) = (oldest, map.lu(&id), client.cluster()) else {
             continue;
         };
-        if !operations.iter().all(has_known_extent) {
+        let is_delayed = operations[0].unit.backend().as_ref().is_some_and(|it| it.delays_operations());
+        if is_delayed || !operations.iter().all(has_known_extent) {
             continue;
         }
         match timeout(PROBE_TIMEOUT, probe_image(cluster, lu, &ranges)).await {

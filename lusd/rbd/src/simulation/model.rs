@@ -228,6 +228,7 @@ impl Osds for Model {
                     && store.listed.is_some()
                     && self.has(Rule::UnlistedObjects),
                 has_parent: store.has_parent,
+                overlap: SIZE,
                 copies_on_read: false,
                 has_snapshots: store.has_snapshots,
                 is_mirrored: store.copy.is_some() && self.has(Rule::MirrorMarkers),

@@ -14,7 +14,7 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
-use lusd_ceph::Errno;
+use lusd_ceph::{Errno, WallClock};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::time::{sleep, timeout};
@@ -113,7 +113,8 @@ type RequestSlot = Arc<OwnedSemaphorePermit>;
 /// Serves requests until `stop` completes, then waits for in-flight requests.
 ///
 /// # Errors
-/// ESHUTDOWN if Ceph has blocklisted the server's RADOS client. The server must then be restarted.
+/// ESHUTDOWN if Ceph has blocklisted the server's RADOS client, or the clock was set back, which keeps that client from renewing
+/// its tickets. The server must then be restarted.
 pub(super) async fn serve(
     session: Arc<Session>,
     guard: Guard,
@@ -132,7 +133,8 @@ pub(super) async fn serve(
     });
     let slots = Arc::new(Semaphore::new(REQUESTS_MAX as usize));
     let untrusted = Arc::new(Semaphore::new(UNTRUSTED_MAX));
-    let mut stop = std::pin::pin!(stop);
+    let mut clock = WallClock::default();
+    let (mut stop, mut set_back) = (std::pin::pin!(stop), std::pin::pin!(clock.until_set_back()));
     let ended = loop {
         let next = async {
             let slot = slots.clone().acquire_owned().await.expect("the semaphore is never closed");
@@ -142,6 +144,9 @@ pub(super) async fn serve(
             () = &mut stop => break Ok(()),
             () = shared.fenced.notified() => {
                 break Err(Failure::new(Errno::ESHUTDOWN, "the cluster has put this client on the blocklist"));
+            }
+            _ = &mut set_back => {
+                break Err(Failure::new(Errno::ESHUTDOWN, "the clock was set back, so the server needs a new connection to Ceph"));
             }
             next = next => next,
         };

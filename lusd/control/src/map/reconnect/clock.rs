@@ -1,4 +1,4 @@
-//! Restarts a daemon whose [wall clock](crate::wall_clock) was set back.
+//! Restarts a daemon whose [wall clock](lusd_ceph::WallClock) was set back.
 
 use tracing::warn;
 
