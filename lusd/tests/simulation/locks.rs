@@ -298,7 +298,7 @@ async fn object_map_is_repaired_after_a_request_for_the_lock_even_if_the_daemon_
         }
         // The previous owner counts as serving until its successor has the lock.
         let served = async {
-            while !serving(world).is_some_and(|daemon| (daemon.me == handover.owner.me) != dies) {
+            while serving(world).is_none_or(|daemon| (daemon.me == handover.owner.me) == dies) {
                 sleep(Duration::from_millis(1)).await;
             }
         };

@@ -176,8 +176,13 @@ mod tests {
         for is_complete in [false, true] {
             let mirror =
                 Some(MirrorSnapshot { is_primary: false, is_demotion: false, is_complete, source_id: None });
-            let expected =
-                SnapshotEntry { kind: SnapshotKind::Mirror, is_in_use: false, mirror, ..before.clone() };
+            let expected = SnapshotEntry {
+                kind: SnapshotKind::Mirror,
+                is_in_use: false,
+                is_protected: false,
+                mirror,
+                ..before.clone()
+            };
             assert_eq!(SnapshotEntry::decode(&as_orphan(&raw, is_complete).unwrap()), Some(expected));
         }
         assert!((0..raw.len()).all(|len| as_orphan(&raw[..len], true).is_none()));
