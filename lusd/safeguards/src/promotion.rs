@@ -389,7 +389,7 @@ impl MirroredImage {
             begun.is_none() && plan::is_unfinished(&entries[at + 1..]) && self.may_be_full_copy(at).await?;
         let mut plan = plan::plan(entries, at, self.foreign_stamp().as_ref(), is_full_copy);
         // A restarted rbd-mirror removes the snapshot of a transfer that shows no progress, but may have written objects.
-        // It then takes that transfer's user snapshots again, before the mirror snapshot.
+        // rbd-mirror then takes that transfer's user snapshots again, before the mirror snapshot.
         let newest = entries.iter().rfind(|entry| entry.mirror.is_some()).map_or(0, |entry| entry.id);
         if let DataState::Consistent(time_us) = plan.data
             && self.pool.snapshot_sequence(&self.id).await? > newest

@@ -67,11 +67,11 @@ pub enum LockerStatus {
 /// The state of the check of an image's object map, which follows the acquisition of its lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MapCheck {
-    /// No note is known to call for it.
+    /// No known note requires the check.
     Needless,
-    /// A note calls for it.
+    /// A note requires the check.
     Due,
-    /// It has passed in this attempt.
+    /// The check has passed in this attempt.
     Passed,
 }
 

@@ -2,7 +2,7 @@
 //!
 //! An OSD answers a client's requests for one object in order. So if it answers a probe through the LU's own client, no
 //! earlier request for that object is waiting in Ceph. This module probes each object that the overdue I/O can touch.
-//! It skips an LU whose back end delays I/O on purpose, for a snapshot or for the memory of copy-ups.
+//! An LU gets no probe while its back end delays I/O on purpose, for a snapshot or for the memory of copy-ups.
 //!
 //! That suffices for a report. A restart pauses the daemon's other LUs, so it needs more, for all of [`CERTAIN`]:
 //!

@@ -19,7 +19,8 @@ use crate::service::ObjectRead;
 
 /// The age of a verdict at which the next read has the proof repeated.
 const REPEAT: Duration = Duration::from_secs(24 * 3600);
-/// The same, if an OSD has restarted since. Each proof costs two OSD map epochs, and a cluster may restart thousands of OSDs.
+/// The age at which a proof is repeated if an OSD has restarted since. Each proof costs two OSD map epochs, and a cluster
+/// may restart thousands of OSDs.
 const REPEAT_AFTER_RESTART: Duration = Duration::from_secs(600);
 /// Delay after an inconclusive proof.
 const RETRY: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(300));
