@@ -64,9 +64,7 @@ fn judge(entries: &[SnapshotEntry], full_copy_id: u64, reported: Option<Unprotec
 
 /// A peer stays linked to the newest mirror snapshot that it has, and to those that it lacks.
 fn linked_since_promotion(entries: &[SnapshotEntry]) -> Vec<&SnapshotEntry> {
-    let is_own = |entry: &&SnapshotEntry| entry.mirror.is_none_or(|it| it.is_primary && !it.is_demotion);
-    let since_promotion = &entries[entries.len() - entries.iter().rev().take_while(is_own).count()..];
-    Vec::from_iter(since_promotion.iter().filter(|entry| is_awaited(entry)))
+    Vec::from_iter(SnapshotEntry::since_promotion(entries).iter().filter(|entry| is_awaited(entry)))
 }
 
 /// Whether an rbd-mirror has a primary image open, and may be in a transfer. If its mirror snapshots are removed, that

@@ -41,7 +41,7 @@ pub(crate) struct HeaderWatch<C: Ceph = Librbd> {
     pub(crate) hold: WriteHold,
     pub(crate) rebuilds: Rebuilds<C>,
     /// True once the handle has begun to acquire the lock. librbd accepts no request before that.
-    may_have_lock: AtomicBool,
+    pub(super) may_have_lock: AtomicBool,
     /// `None` once the image is closed, and `Some(None)` while the watch is being registered.
     watch: Mutex<Option<Option<C::Watch>>>,
     /// The last unfinished request for a flatten.

@@ -80,9 +80,7 @@ pub(super) async fn refusal(image: &Image) -> Result<Option<SnapshotRefusal>> {
 
 /// Whether a new mirror snapshot would be the last within a peer's `limit`, and would have a user snapshot in its transfer.
 fn is_at_limit(entries: &[SnapshotEntry], limit: usize) -> bool {
-    // librbd counts from the last promotion.
-    let is_own = |entry: &&SnapshotEntry| entry.mirror.is_none_or(|it| it.is_primary && !it.is_demotion);
-    let own = &entries[entries.len() - entries.iter().rev().take_while(is_own).count()..];
+    let own = SnapshotEntry::since_promotion(entries);
     let Some(user) = own.iter().rposition(|entry| entry.kind != SnapshotKind::Mirror) else { return false };
     let complete = || own[..user].iter().filter(|entry| entry.mirror.is_some_and(|it| it.is_complete));
     let linked = |peer| complete().filter(|entry| entry.mirror_peers.contains(peer)).count();

@@ -19,7 +19,7 @@
 
 use std::collections::HashMap;
 use std::ffi::c_int;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
@@ -48,7 +48,7 @@ pub(super) struct Timeouts {
     pub(super) slack: Duration,
     /// How long the owner waits for the end of a quiesce, before it uses a flush to find the snapshot's end.
     pub(super) unquiesce: Duration,
-    /// The same after a loss of the watch, in which the end may have been missed.
+    /// How long the owner waits for the end of a quiesce after a loss of the watch, which may have missed that end.
     pub(super) lost_watch: Duration,
     /// How long held writes wait for the announcement after a snapshot.
     pub(super) announcement: Duration,
@@ -95,9 +95,6 @@ enum Answer<N> {
 /// The quiesces of one image.
 pub(crate) struct Quiesces<N> {
     timeouts: Timeouts,
-    /// True once the image has asked for the exclusive lock. It has no writes before that, and a flush would request the
-    /// lock.
-    may_have_lock: AtomicBool,
     running: Mutex<HashMap<RequestId, Quiesce<N>>>,
     changed: Condvar,
     /// Held by the quiesce that uses the write hold.
@@ -110,13 +107,8 @@ pub(crate) struct Quiesces<N> {
 
 impl<N: Notify> Quiesces<N> {
     pub(super) fn new(timeouts: Timeouts) -> Self {
-        let (may_have_lock, running, changed, turn, mirror_requests, refusal, notices) = Default::default();
-        Self { timeouts, may_have_lock, running, changed, turn, mirror_requests, refusal, notices }
-    }
-
-    /// Guards later snapshots. The image is about to take the exclusive lock explicitly.
-    pub(crate) fn enable_flush(&self) {
-        self.may_have_lock.store(true, Ordering::Release);
+        let (running, changed, turn, mirror_requests, refusal, notices) = Default::default();
+        Self { timeouts, running, changed, turn, mirror_requests, refusal, notices }
     }
 
     /// Stops waiting for the ends of the quiesces, because the image is being closed.
@@ -195,7 +187,7 @@ impl Image {
 impl<C: Ceph> HeaderWatch<C> {
     /// Runs on a librados thread, so it must not block.
     pub(super) fn request_mirror_snapshot(&self, id: RequestId) {
-        if !self.repeat_completion(id) && self.quiesces.may_have_lock.load(Ordering::Acquire) {
+        if !self.repeat_completion(id) && self.may_have_lock.load(Ordering::Acquire) {
             self.quiesces.mirror_requests.begin(id);
         }
     }
@@ -204,7 +196,8 @@ impl<C: Ceph> HeaderWatch<C> {
     pub(crate) fn quiesce(self: Arc<Self>, id: RequestId, notify: C::Notify) {
         // Another client's quiesce leads to a snapshot only if that client has the lock, or gets it.
         let is_own = notify.notifier() == self.ceph.instance_id();
-        let is_guarded = is_own && self.quiesces.may_have_lock.load(Ordering::Acquire);
+        // Before the request for the lock, the image has no writes, and a flush would request the lock.
+        let is_guarded = is_own && self.may_have_lock.load(Ordering::Acquire);
         // Each operation in flight holds the image, so one that is being closed has none.
         let Some(image) = self.ceph.image().filter(|_| is_guarded) else { return };
         let (mut running, deadline) =

@@ -27,9 +27,8 @@ impl Image {
     /// to blocklist, ESHUTDOWN if this client is fenced.
     pub async fn lock_acquire(&self) -> Result<()> {
         if let Some(watch) = self.inner.header_watch.get() {
-            watch.note_lock_request();
             // librbd runs other clients' requests even before the call returns.
-            watch.quiesces.enable_flush();
+            watch.note_lock_request();
         }
         self.call("rbd_lock_acquire", |inner| {
             // SAFETY: live handle.

@@ -191,6 +191,12 @@ impl ParentLink {
 }
 
 impl SnapshotEntry {
+    /// Returns the snapshots since the image's last promotion. librbd counts only these against a peer's limit.
+    pub fn since_promotion(entries: &[Self]) -> &[Self] {
+        let is_own = |entry: &&Self| entry.mirror.is_none_or(|it| it.is_primary && !it.is_demotion);
+        &entries[entries.len() - entries.iter().rev().take_while(is_own).count()..]
+    }
+
     /// Whether this is the user snapshot `name`.
     pub fn is_named(&self, name: &str) -> bool {
         self.name == name && matches!(self.kind, SnapshotKind::User | SnapshotKind::Unknown)

@@ -37,7 +37,7 @@ impl Fixture {
 
     fn new(timeouts: Timeouts) -> Self {
         let fixture = Self::without_lock(timeouts);
-        fixture.watch.quiesces.enable_flush();
+        fixture.watch.note_lock_request();
         fixture
     }
 }
@@ -92,7 +92,7 @@ fn quiesce_is_only_acknowledged_without_the_lock_or_from_another_client() {
     let Fixture { ceph, watch, .. } = &Fixture::without_lock(PATIENT);
     ceph.report(QUIESCE, CLIENT);
     ceph.expect(&["ack"]);
-    watch.quiesces.enable_flush();
+    watch.note_lock_request();
     ceph.request(QUIESCE, CLIENT);
     ceph.expect(&["ack"]);
 }
