@@ -60,7 +60,7 @@ pub use map::logins::{self, Login, LoginWatermark, Logins};
 pub use map::nvme::SubsystemConflict;
 pub use map::placement::choose;
 pub use map::wire::{Corrupt, ENTITY_BYTES_MAX, LoadError, Stored};
-pub use map::{ended_luns, operation, sessions, snapshot_hold, snapshot_set};
+pub use map::{begun_luns, ended_luns, operation, sessions, snapshot_hold, snapshot_set};
 pub use model::crash;
 pub use model::disk_group::{DiskGroup, MEMBERS_MAX};
 pub use model::flag::Flag;

@@ -2,6 +2,7 @@
 //! sessions and snapshots that are stored beside it.
 
 pub(crate) mod apply;
+pub mod begun_luns;
 pub(crate) mod check;
 mod crash;
 pub(crate) mod diff;

@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use uuid::Uuid;
 
 use super::{Change, Draft, Refusal};
+use crate::begun_luns::BeginNote;
 use crate::command;
 use crate::increment::{CHANGES_MAX, ORIGIN_TEXT_BYTES_MAX, Origin};
 use crate::logins::Logins;
@@ -90,6 +91,13 @@ pub(crate) fn withhold(map: &LusMap, origin: &Origin, withheld: &Withheld) -> Re
         }
         draft.put(&held);
     }
+    draft.finish(String::new(), String::new())
+}
+
+/// Holds a number that the restored `map` lacks.
+pub(crate) fn hold(map: &LusMap, origin: &Origin, note: &BeginNote) -> Result<Change, Refusal> {
+    let mut draft = Draft::new(map, origin);
+    draft.put(&note.to_held(map));
     draft.finish(String::new(), String::new())
 }
 

@@ -54,6 +54,11 @@ impl EndNote {
     pub fn may_be_newer_than(self, backup: &LusMap) -> bool {
         self.epoch > backup.epoch() || self.created > backup.meta().created
     }
+
+    /// Whether the note is newer than the last loss that `map` has followed.
+    pub fn is_from_after_loss_of(self, map: &LusMap) -> bool {
+        self.created >= map.meta().lost_before
+    }
 }
 
 impl fmt::Display for EndNote {
@@ -67,7 +72,7 @@ impl fmt::Display for EndNote {
 pub struct NoteChanges {
     /// The mappings and held numbers of the old map whose images need a note.
     pub ended: Vec<LunMapping>,
-    /// The mappings of the new map that make a note obsolete.
+    /// The mappings of the new map that need a [note of their beginning](crate::begun_luns).
     pub begun: Vec<LunMapping>,
 }
 
@@ -102,8 +107,6 @@ impl NoteChanges {
                 .extend(before.all_quarantined_luns().filter(|it| it.is_held()).filter(is_due).cloned());
         }
         changes.ended.retain(|it| before.meta().is_enabled() && image_id(before, &it.lu).is_some());
-        // A restore would serve a reused LUN without its scan, while the host may still have the device of another disk.
-        changes.begun.retain(|it| it.scanned.is_none());
         changes.begun.retain(|it| after.meta().is_enabled() && image_id(after, &it.lu).is_some());
         changes
     }

@@ -1,5 +1,6 @@
 //! Access to the cluster for all commands: the connection, RBD images, and the state of LUs and daemons.
 
+pub(crate) mod begun_luns;
 pub(crate) mod caps;
 pub(crate) mod commit;
 pub(crate) mod daemon_reports;

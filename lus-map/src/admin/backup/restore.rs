@@ -12,8 +12,9 @@ use std::collections::{BTreeSet, HashSet};
 use uuid::Uuid;
 
 use super::Backup;
+use crate::begun_luns::BeginNote;
 use crate::change::names::all_daemons_can_read;
-use crate::change::restore::{Withheld, protect_luns, withhold};
+use crate::change::restore::{Withheld, hold, protect_luns, withhold};
 use crate::change::{Change, Refusal, upgrade};
 use crate::increment::{Increment, Origin};
 use crate::logins::Logins;
@@ -294,6 +295,17 @@ impl LusMap {
     pub fn without_luns(mut self, luns: &[Withheld], origin: &Origin) -> Result<Self, Refusal> {
         for lun in luns {
             self.amend(withhold(&self, origin, lun)?);
+        }
+        Ok(self)
+    }
+
+    /// Returns this restored map with the numbers of `notes` held. A mapping must not cover any of them.
+    ///
+    /// # Errors
+    /// [`Refusal::TooOld`].
+    pub fn with_held_luns(mut self, notes: &[BeginNote], origin: &Origin) -> Result<Self, Refusal> {
+        for note in notes {
+            self.amend(hold(&self, origin, note)?);
         }
         Ok(self)
     }

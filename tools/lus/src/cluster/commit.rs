@@ -1,7 +1,7 @@
 //! Commits one change of the map, and keeps track of the restrictions that it removes or ends.
 //!
 //! ```text
-//!   compare the access ─► for the REST API: reinstate, or refuse ─► remember removals ─► note ended LUNs ─► commit ─► forget returns
+//!   compare the access ─► for the REST API: reinstate, or refuse ─► remember removals ─► note the LUNs ─► commit ─► forget returns
 //! ```
 //!
 //! The remembered restrictions are read after the map, and written before it. A change that commits has therefore seen
@@ -22,7 +22,7 @@ use lusd_ceph::Errno;
 
 use super::session::Session;
 use super::stored_chap::uses_stored_chap;
-use super::{dropped, ended_luns, protection};
+use super::{begun_luns, dropped, ended_luns, protection};
 use crate::access::auth;
 use crate::cli::error::{Failure, Result};
 use crate::cli::output::{count, first_few, print_stderr};
@@ -144,6 +144,7 @@ impl Attempt<'_> {
         self.notes.extend(dropped::store_or_log(self.session, &notices).await);
         let luns = NoteChanges::between(self.before, &after);
         self.note_ended_luns(&after, &luns.ended, unnoted).await?;
+        begun_luns::write(self.session, &after, &luns.begun).await?;
         let Commit::Committed(done) = store.commit(self.before, &self.increment).await? else {
             return Ok(None);
         };

@@ -69,7 +69,7 @@ pub(crate) async fn write<'a>(
 ) -> HashMap<LuId, Failure> {
     let note = EndNote::of(after);
     let work = move |pool: Pool, image_id: String, keys: Vec<String>| async move {
-        update(&pool, &image_id, &keys, |_, found| Some(later(found, note))).await
+        update_image(&pool, &image_id, &keys, |_, found| Some(later(found, note))).await
     };
     let results = for_each_image(session, before, mappings, CHANGE_TIMEOUT, work).await.into_iter();
     results.filter_map(|(lu, it)| Some((lu, it.err().filter(|it| it.errno != Errno::ENOENT)?))).collect()
@@ -79,9 +79,11 @@ pub(crate) async fn write<'a>(
 pub(crate) async fn remove(session: &Session, map: &LusMap, mappings: &[LunMapping]) {
     let now = EndNote::of(map);
     let work = move |pool: Pool, image_id: String, keys: Vec<String>| async move {
-        update(&pool, &image_id, &keys, |_, found| found.filter(|found| found.follows(now))).await
+        update_image(&pool, &image_id, &keys, |_, found| found.filter(|found| found.follows(now))).await
     };
-    for_each_image(session, map, mappings, CHANGE_TIMEOUT, work).await;
+    // A restore would serve a reused LUN without its scan, while the host may still have the device of another disk.
+    let mappings = mappings.iter().filter(|it| it.scanned.is_none());
+    for_each_image(session, map, Vec::from_iter(mappings), CHANGE_TIMEOUT, work).await;
 }
 
 /// Adds the notes of the image `from`, which a migration is about to remove, to the image `to`.
@@ -99,7 +101,7 @@ pub(crate) async fn carry_over(from: (&Pool, &str), to: (&Pool, &str)) -> Result
         let keys = Vec::from_iter(page.keys().cloned());
         let Some(last) = keys.last() else { return Ok(()) };
         let merge = |key: &str, found| EndNote::parse(&page[key]).map(|note| later(found, note)).or(found);
-        update(to.0, to.1, &keys, merge).await?;
+        update_image(to.0, to.1, &keys, merge).await?;
         after = last.clone();
     }
 }
@@ -108,34 +110,47 @@ fn later(found: Option<EndNote>, note: EndNote) -> EndNote {
     found.filter(|found| found.follows(note)).unwrap_or(note)
 }
 
-/// Reads the notes of an image under `keys`.
+/// Reads the notes of an object under `keys`.
 ///
 /// # Errors
-/// ENOENT for a missing image.
-pub(crate) async fn read(pool: &Pool, image_id: &str, keys: &[String]) -> Result<HashMap<String, Vec<u8>>> {
-    let (header, mut notes) = (Image::header_object_of(image_id), HashMap::new());
+/// ENOENT for a missing object.
+pub(crate) async fn read(pool: &Pool, object: &str, keys: &[String]) -> Result<HashMap<String, Vec<u8>>> {
+    let mut notes = HashMap::new();
     for page in keys.chunks(PAGE_KEYS) {
-        let found = pool.read(&header, ReadOp::new().omap_vals_by_keys(page)).await?.omap;
+        let found = pool.read(object, ReadOp::new().omap_vals_by_keys(page)).await?.omap;
         notes.extend(found.into_iter().map(|(key, raw)| (key, raw.to_vec())));
     }
     Ok(notes)
 }
 
-/// Replaces the note under each of `keys` with the result of `change`, by compare-and-set.
-async fn update(
+async fn update_image(
     pool: &Pool,
     image_id: &str,
     keys: &[String],
     change: impl Fn(&str, Option<EndNote>) -> Option<EndNote>,
 ) -> Result<()> {
+    update(pool, &Image::header_object_of(image_id), keys, EndNote::parse, change).await
+}
+
+/// Replaces the note under each of `keys` with the result of `change`, by compare-and-set.
+///
+/// # Errors
+/// ENOENT for a missing object; EBUSY if other commands keep changing these notes.
+pub(super) async fn update<N: Clone + PartialEq + ToString>(
+    pool: &Pool,
+    object: &str,
+    keys: &[String],
+    parse: fn(&[u8]) -> Option<N>,
+    change: impl Fn(&str, Option<N>) -> Option<N>,
+) -> Result<()> {
     'pages: for page in keys.chunks(PAGE_KEYS) {
         for _ in 0..ATTEMPTS {
-            let stored = read(pool, image_id, page).await?;
+            let stored = read(pool, object, page).await?;
             let (mut write, mut set, mut removed) = (WriteOp::new().assert_exists(), Vec::new(), Vec::new());
             for key in page {
                 let raw = stored.get(key).cloned().unwrap_or_default();
-                let found = EndNote::parse(&raw);
-                match change(key, found) {
+                let found = parse(&raw);
+                match change(key, found.clone()) {
                     next if next == found => continue,
                     Some(next) => set.push((key, next.to_string())),
                     None => removed.push(key),
@@ -145,16 +160,13 @@ async fn update(
             if set.is_empty() && removed.is_empty() {
                 continue 'pages;
             }
-            match pool
-                .write(&Image::header_object_of(image_id), write.omap_set(set).omap_rm_keys(removed))
-                .await
-            {
+            match pool.write(object, write.omap_set(set).omap_rm_keys(removed)).await {
                 Ok(_) => continue 'pages,
                 Err(error) if error.errno() == Errno::ECANCELED => {}
                 Err(error) => return Err(error.into()),
             }
         }
-        return Err(Failure::new(Errno::EBUSY, "other commands keep changing its header"));
+        return Err(Failure::new(Errno::EBUSY, "other commands keep changing its notes"));
     }
     Ok(())
 }

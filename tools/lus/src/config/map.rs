@@ -39,7 +39,7 @@ use crate::cli::options::reject_dash;
 use crate::cli::output::{Reply, count, first_few, print_stderr};
 use crate::cluster::daemon_reports;
 use crate::cluster::session::{Session, waiting};
-use crate::cluster::{ended_luns, protection};
+use crate::cluster::{begun_luns, ended_luns, protection};
 
 const BACKUP_EXAMPLES: &str = "\
 Examples:
@@ -63,7 +63,7 @@ If the map is lost, only the stored keys show such changes.
 If FILE.secrets is missing, hosts whose secrets the cluster no longer has are locked out until they get new ones.
 
 A LUN is left unmapped if a logged-in host has seen a different disk under that number. The command prints how to map it after the host has logged \
-out. If the map is lost, that goes for each LUN that was unmapped since the backup, or whose image cannot be read. The restore is refused while an operation (see lus lu op ls) is running on a disk that is not in the backup.
+out. If the map is lost, that goes for each LUN that was unmapped since the backup, or whose image cannot be read, and the LUNs that are newer than the backup stay reserved. The restore is refused while an operation (see lus lu op ls) is running on a disk that is not in the backup.
 
 On another cluster, nothing is served until you run lus map enable. A host that saw the disks \
 of both clusters would treat them as two paths to one disk and corrupt their data.";
@@ -274,10 +274,12 @@ impl RestoreArgs {
             warnings.push(format!("lus events may lack the last changes before the restore: {error}"));
         }
         let luns = there.map.map(|before| NoteChanges::between(before, &map)).unwrap_or_default();
-        if let Some(before) = there.map
-            && !ended_luns::write(session, (before, &map), &luns.ended).await.is_empty()
-        {
-            warnings.push(losses::UNNOTED.to_owned());
+        if let Some(before) = there.map {
+            let (ended, begun) = tokio::join!(
+                ended_luns::write(session, (before, &map), &luns.ended),
+                begun_luns::write(session, &map, &luns.begun)
+            );
+            warnings.extend((!ended.is_empty() || begun.is_err()).then(|| losses::UNNOTED.to_owned()));
         }
         let notified = store.replace(over, map.clone(), &increment).await?;
         // The leader archives it too, but the map could be lost or replaced before there is one.

@@ -169,6 +169,53 @@ fn restore_over_an_intact_map_brings_a_mapping_back_and_notes_those_that_it_ends
 }
 
 #[test]
+fn numbers_that_are_newer_than_the_backup_go_to_no_other_disk() {
+    let (mut site, late_target) = (Site::new(), format!("{TARGET}2"));
+    site.run(&format!("host add {TARGET} {HOST}"));
+    let old = site.mapped("old", TARGET, "--lun 0");
+    site.back_up("nightly");
+    let late = site.mapped("late", TARGET, "");
+    let deleted = site.mapped("deleted", TARGET, &format!("--host {HOST}"));
+    site.run(&format!("lu rm {deleted} {SURE}"));
+    site.run(&format!("target create {late_target}"));
+    site.mapped("late", &late_target, "");
+    site.lose_map();
+    let said = site.restore("nightly");
+    assert!(said.contains(&format!("LUN 1 of {TARGET} ({late})")), "{said}");
+    site.run(&format!("target create {late_target}"));
+    let (new, other) = (site.mapped("new", TARGET, ""), site.mapped("new", &late_target, ""));
+    assert_eq!(site.luns(), [(0, old), (3, new), (1, other)]);
+    site.log_in();
+    let next = site.disk("next");
+    let refused = site.f.lus(&format!("lun map {TARGET} {next} --lun 1"));
+    assert!(refused.code != 0 && refused.stderr.contains(&late), "{refused:?}");
+}
+
+#[test]
+fn disk_is_not_mapped_unless_its_pool_records_the_number() {
+    let mut site = Site::new();
+    let (disk, (user, without_images)) = (site.disk("new"), site.user_without_images());
+    let refused = site.f.lus(&format!("{without_images} lun map {TARGET} {disk}"));
+    site.f.mon(json!({"prefix": "auth del", "entity": user}));
+    assert!(refused.code != 0 && refused.stderr.contains("cannot record the LUN"), "{refused:?}");
+    assert_eq!(site.luns(), []);
+}
+
+#[test]
+fn mapping_that_the_first_loss_has_ended_does_not_return_after_a_second_one() {
+    let mut site = Site::new();
+    site.back_up("monday");
+    site.mapped("late", TARGET, "--lun 0");
+    site.back_up("tuesday");
+    site.lose_map();
+    site.restore("monday");
+    site.mapped("new", TARGET, "--lun 0");
+    site.lose_map();
+    site.restore("tuesday");
+    assert_eq!(site.luns(), []);
+}
+
+#[test]
 fn copies_of_an_image_lack_its_notes() {
     let mut site = Site::new();
     let disk = site.mapped("original", TARGET, "--lun 0");
@@ -225,7 +272,8 @@ fn held_number_gets_its_note_before_a_mapping_for_all_hosts_replaces_it() {
 fn held_number_that_one_host_has_reused_does_not_block_other_mappings() {
     let mut site = Site::new();
     site.run(&format!("host add {TARGET} {HOST}"));
-    let (old, other) = (site.mapped("old", TARGET, "--lun 0"), site.disk("other"));
+    let (old, other) = (site.mapped("old", TARGET, "--lun 0"), "ram:other");
+    site.run(&format!("lu create {other} 4M"));
     let (user, without_images) = site.user_without_images();
     site.run(&format!("{without_images} lun unmap {TARGET} {old}"));
     site.mapped("new", TARGET, &format!("--lun 0 --host {HOST}"));

@@ -26,13 +26,10 @@ pub(super) const ON_ANOTHER_CLUSTER: [&str; 2] = [
     "a backup has no snapshot catalog, so the other cluster's group snapshots are ordinary snapshots of the single disks \
      here, and its holds are not listed. The restrictions that it has remembered since the backup are lost too",
 ];
-/// The warning for a restore that has ended mappings without a note.
-pub(super) const UNNOTED: &str = "some images could not record that their mappings have ended; take a new backup, because \
-                                  an older one would bring those mappings back";
-const NEWER_LUNS: &str = "hosts may still know the disks that were mapped after the backup, and would write to any disk that \
-                          gets such a LUN; before you or the REST API map another disk, map those disks again with their \
-                          old --lun, or log their hosts out";
-const OLD_BACKUP: &str = "the backup is from a version that has kept no reservations and no ended mappings in the images. \
+/// The warning for a restore that has changed mappings without a note.
+pub(super) const UNNOTED: &str = "some images could not record that their mappings have changed; take a new backup, because \
+                                  an older one could lead hosts to other disks";
+const OLD_BACKUP: &str = "the backup is from a version that has kept no reservations and no mappings with the images. \
                           Unless a daemon has kept running, log out each host whose LUNs that version has changed since \
                           the backup, and keep fenced hosts away";
 
@@ -57,7 +54,7 @@ pub(super) async fn lost_state(session: &Session, backup: &LusMap) -> Vec<String
 async fn find_lost_state(session: &Session, backup: &LusMap) -> Vec<String> {
     // The LU records do not show whether the pool has lost more than the map, because running owners store them again.
     let has_served = backup.lus().any(|lu| backup.placement(&lu.id).is_some());
-    let mut notes = Vec::from_iter(backup.targets().next().map(|_| NEWER_LUNS.to_owned()));
+    let mut notes = Vec::new();
     if backup.daemons().any(|daemon| daemon.state.is_up() && is_older(&daemon.version, NOTES_SINCE)) {
         notes.push(OLD_BACKUP.to_owned());
     }

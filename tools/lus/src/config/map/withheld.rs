@@ -1,25 +1,27 @@
-//! Keeps a restore from bringing back the mappings that have ended in a map that is lost.
+//! Keeps a restore from giving hosts another disk under a LUN that has changed in a map that is lost.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::time::Duration;
 
+use lus_map::begun_luns::BeginNote;
 use lus_map::change::restore::{Withheld, map_command, with_group_members};
 use lus_map::ended_luns::EndNote;
 use lus_map::{LunMapping, LusMap};
-use lusd_ceph::{Errno, Pool};
+use lusd_ceph::{Errno, Image, Pool};
 
 use crate::cli::error::{Failure, Result};
-use crate::cluster::ended_luns;
+use crate::cli::output::first_few;
 use crate::cluster::session::Session;
+use crate::cluster::{begun_luns, ended_luns};
 
 /// How long a restore waits for the next image to answer. It withholds the mappings of the others.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Returns `restored` without the mappings that may have ended since `backup`, and a message for each. The mappings that are
-/// also in `current`, an up-to-date map, stay.
+/// also in `current`, an up-to-date map, stay. The numbers that were mapped since `backup` are held.
 ///
 /// # Errors
-/// A newer version has written a mapping.
+/// A newer version has written a mapping, or the monitors do not list the pools.
 pub(super) async fn withhold(
     session: &Session,
     restored: LusMap,
@@ -31,17 +33,24 @@ pub(super) async fn withhold(
             .is_some_and(|map| map.overlapping_luns(old).any(|now| now.lu == old.lu && now.host == old.host))
     };
     let doubtful = Vec::from_iter(restored.all_luns().filter(|it| !is_current(it)));
-    let images = ended_luns::for_each_image(session, &restored, doubtful.clone(), TIMEOUT, read_notes).await;
+    let (images, begun) = tokio::join!(
+        ended_luns::for_each_image(session, &restored, doubtful.clone(), TIMEOUT, read_notes),
+        begun_luns::read(session)
+    );
+    let (mut newer, unread) = begun?;
+    newer.retain(|note| note.since.may_be_newer_than(backup));
+    let reused = newer.iter().flat_map(|note| note.overlapping(&restored).filter(|it| it.lu != note.lu));
+    let reused = HashSet::<_>::from_iter(reused.map(LunMapping::key));
     let (mut ended, mut withheld) = (HashSet::new(), Vec::new());
     for lun in doubtful {
         let is_newer = |raw: &Vec<u8>| EndNote::parse(raw).is_none_or(|note| note.may_be_newer_than(backup));
-        match images.get(&lun.lu) {
-            Some(Ok(notes)) if notes.get(&EndNote::key(lun)).is_some_and(is_newer) => {
-                ended.insert(lun.key());
-                withheld.push(lun);
-            }
-            Some(Err(_)) => withheld.push(lun),
-            _ => {}
+        let notes = images.get(&lun.lu);
+        let note = notes.and_then(|notes| notes.as_ref().ok()?.get(&EndNote::key(lun)));
+        if note.is_some_and(is_newer) || reused.contains(&lun.key()) {
+            ended.insert(lun.key());
+            withheld.push(lun);
+        } else if notes.is_some_and(Result::is_err) {
+            withheld.push(lun);
         }
     }
     let withheld = with_group_members(&restored, withheld);
@@ -64,7 +73,32 @@ pub(super) async fn withhold(
     let withheld = withheld.into_iter().chain(quarantined);
     let withheld = withheld.map(|lun| Withheld { key: lun.key(), has_ended: ended.contains(&lun.key()) });
     let withheld = Vec::from_iter(withheld);
-    Ok((restored.without_luns(&withheld, &session.store().origin())?, messages))
+    let origin = session.store().origin();
+    let restored = restored.without_luns(&withheld, &origin)?;
+    // An up-to-date map knows the numbers that were mapped since the loss.
+    let is_known = |note: &BeginNote| {
+        current.is_some_and(|map| note.is_covered_by(map) || note.since.is_from_after_loss_of(map))
+    };
+    newer.retain(|note| !note.is_covered_by(&restored) && !is_known(note));
+    messages.extend(describe_held(&newer, unread));
+    Ok((restored.with_held_luns(&newer, &origin)?, messages))
+}
+
+/// Names the numbers that are held for `notes`, and the `unread` pools, whose numbers are not.
+fn describe_held(notes: &[BeginNote], unread: Vec<String>) -> impl Iterator<Item = String> {
+    let luns = notes.iter().map(|it| format!("LUN {} of {} ({})", it.key.lun, it.key.target, it.name));
+    let held = format!(
+        "hosts may still know disks that were mapped after the backup, so their numbers stay reserved until you name them \
+         with --lun: {}",
+        first_few(BTreeSet::from_iter(luns).into_iter())
+    );
+    let unread = unread.into_iter().map(|pool| {
+        format!(
+            "cannot read which LUNs the disks in pool {pool} have got since the backup; if it has such disks, repeat the \
+             restore when it answers, before you map another disk"
+        )
+    });
+    (!notes.is_empty()).then_some(held).into_iter().chain(unread)
 }
 
 /// Reads the notes of an image, unless it may lack some because it is part of a migration.
@@ -72,5 +106,5 @@ async fn read_notes(pool: Pool, image_id: String, keys: Vec<String>) -> Result<H
     if pool.migration(&image_id).await?.is_some_and(|migration| !migration.is_destination) {
         return Err(Failure::not_found("the image is the source of a migration"));
     }
-    ended_luns::read(&pool, &image_id, &keys).await
+    ended_luns::read(&pool, &Image::header_object_of(&image_id), &keys).await
 }
