@@ -6,7 +6,8 @@
 //! waits for a flatten. It also repeats the [completion](super::completions) that a requester has missed.
 //!
 //! After a loss of the watch, any request may be running unnoticed. Only a release of the lock is sure to end it, so the
-//! owner [reopens the image](Image::lost_watch).
+//! owner [reopens the image](Image::lost_watch). A snapshot needs no consent without the watch, so new writes are held
+//! until each such snapshot has ended.
 //!
 //! Invariant: apart from a quiesce, an empty notification is the only one whose acknowledgement has a payload. A
 //! requester takes any payload for the response of the lock's holder, and fails if it gets two.
@@ -131,6 +132,7 @@ impl<C: Ceph> HeaderWatch<C> {
                 }
             }
             None => {
+                self.hold.begin_gap();
                 self.rebuilds.note_gap();
                 self.quiesces.note_lost_watch();
                 self.runtime.clone().spawn(self.renew());
@@ -273,10 +275,26 @@ impl<C: Ceph> HeaderWatch<C> {
     /// Replaces a watch that the OSD has dropped, and then asks for the reopen of the image.
     fn renew(self: Arc<Self>) -> std::pin::Pin<Box<dyn Future<Output = ()> + Send>> {
         Box::pin(async move {
-            if self.retry(|| self.register()).await && self.retry(|| self.prepare_reopen()).await {
+            let is_renewed =
+                self.retry(|| self.register()).await && self.retry(|| self.outlast_snapshots()).await;
+            self.hold.end_gap();
+            if is_renewed && self.retry(|| self.prepare_reopen()).await {
                 self.was_lost.send_replace(true);
             }
         })
+    }
+
+    /// Waits for the end of each snapshot whose quiesce has missed the watch.
+    async fn outlast_snapshots(&self) -> Result<()> {
+        if !self.may_have_lock.load(Ordering::Acquire) {
+            return Ok(());
+        }
+        // An earlier quiesce ends before this probe, or is repeated for all watchers.
+        self.ceph.silent_watcher().await?;
+        // librbd blocks a flush until a running snapshot is fixed.
+        self.flush().await;
+        // A refresh may have overlapped that snapshot: see the write hold.
+        self.ceph.announce().await
     }
 
     async fn prepare_reopen(&self) -> Result<()> {

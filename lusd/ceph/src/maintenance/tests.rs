@@ -41,6 +41,9 @@ const OBJECT_BYTES: u64 = 4 << 20;
 /// Only a test that fails waits this long.
 const LONG: Duration = Duration::from_secs(60);
 
+/// The calls of an owner that has lost its watch.
+const RENEWED: [&str; 6] = ["watch", "probe", "flush", "announce", "flush", "mark {} in head"];
+
 type Handler = Arc<dyn Fn(Option<FakeNotify>) + Send + Sync>;
 
 #[derive(Default)]

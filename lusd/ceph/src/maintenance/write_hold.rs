@@ -25,9 +25,13 @@ struct State {
     announcements: u64,
     /// That number at the beginning of the hold. The refreshes for these cannot overlap the snapshot.
     harmless: u64,
+    /// Whether a snapshot has the hold.
+    has_snapshot: bool,
+    /// The number of lost watches after which a snapshot may still be running unnoticed.
+    gaps: usize,
 }
 
-/// The held writes of one image. One snapshot at a time may use it.
+/// The held writes of one image. One known snapshot at a time may use it.
 #[derive(Default)]
 pub(crate) struct WriteHold {
     /// Changes only while `state` is locked.
@@ -68,7 +72,7 @@ impl WriteHold {
     /// A flush must follow, which waits for a refresh that has begun earlier.
     pub(crate) fn begin(&self, timeout: Duration) -> bool {
         let (begun, mut state) = (Instant::now(), self.state.lock());
-        state.harmless = state.announcements;
+        (state.harmless, state.has_snapshot) = (state.announcements, true);
         self.is_active.store(true, SeqCst);
         drop(state);
         while self.submitting.load(SeqCst) != 0 {
@@ -78,6 +82,17 @@ impl WriteHold {
             std::thread::park_timeout(SUBMISSION_POLL);
         }
         true
+    }
+
+    /// Holds new writes until [`end_gap`](Self::end_gap), because a snapshot could begin without the owner's consent.
+    pub(crate) fn begin_gap(&self) {
+        let mut state = self.state.lock();
+        state.gaps += 1;
+        self.is_active.store(true, SeqCst);
+    }
+
+    pub(crate) fn end_gap(&self) {
+        self.submit_after(|state| state.gaps -= 1);
     }
 
     pub(crate) fn note_announcement(&self) {
@@ -100,7 +115,16 @@ impl WriteHold {
 
     /// Ends a hold during which no snapshot was allowed.
     pub(crate) fn release(&self) {
+        self.submit_after(|state| state.has_snapshot = false);
+    }
+
+    /// Submits the held writes, unless a reason to hold them remains after `change`.
+    fn submit_after(&self, change: impl FnOnce(&mut State)) {
         let mut state = self.state.lock();
+        change(&mut state);
+        if state.has_snapshot || state.gaps > 0 {
+            return;
+        }
         self.is_active.store(false, SeqCst);
         let held = std::mem::take(&mut state.held);
         drop(state);

@@ -79,10 +79,24 @@ async fn lost_watch_is_renewed_until_that_succeeds() {
     (0..2).for_each(|_| ceph.fail("watch", Errno::ETIMEDOUT));
     ceph.lose_watch();
     sleep(Duration::from_secs(10)).await;
-    assert_eq!(ceph.settle().await, ["watch", "watch", "watch", "flush", "mark {} in head"]);
+    assert_eq!(ceph.settle().await, [&["watch", "watch"][..], &RENEWED].concat());
     ceph.deliver(CLIENT, Vec::new());
     watch.close();
     assert_eq!(ceph.settle().await, ["ack lus", "unwatch"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn writes_are_held_from_the_loss_of_the_watch_until_an_unnoticed_snapshot_has_ended() {
+    for is_fenced in [false, true] {
+        let (ceph, watch) = start_owner().await;
+        ceph.fail("watch", if is_fenced { Errno::ESHUTDOWN } else { Errno::ETIMEDOUT });
+        ceph.lose_watch();
+        let owner = ceph.clone();
+        watch.hold.defer(Box::new(move || owner.log("write")));
+        sleep(Duration::from_secs(10)).await;
+        let (before, after) = if is_fenced { (&[][..], &[][..]) } else { RENEWED.split_at(4) };
+        assert_eq!(ceph.settle().await, [&["watch"][..], before, &["write"], after].concat());
+    }
 }
 
 #[tokio::test(start_paused = true)]

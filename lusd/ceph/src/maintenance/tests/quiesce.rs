@@ -248,13 +248,15 @@ fn held_writes_are_released_by_a_close_or_by_a_flush_after_a_lost_watch() {
             watch.close();
             ceph.expect(&["unwatch", "write"]);
         } else {
-            let _no_renewal = ceph.0.stall.blocking_lock();
+            let no_renewal = ceph.0.stall.blocking_lock();
             ceph.state().flushes = Some(Vec::new());
             ceph.lose_watch();
             ceph.expect(&["flush"]);
             ceph.expect_silence();
             complete_flush(ceph);
-            ceph.expect(&["write"]);
+            ceph.expect_silence();
+            drop(no_renewal);
+            ceph.expect(&[&RENEWED[..4], &["write"], &RENEWED[4..]].concat());
         }
     }
 }

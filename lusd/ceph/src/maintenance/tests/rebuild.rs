@@ -123,7 +123,7 @@ async fn lost_watch_counts_as_a_rebuild_until_the_handle_is_closed() {
 
 #[tokio::test(start_paused = true)]
 async fn reopen_is_due_only_after_the_renewal_and_the_changes_in_flight() {
-    for (has_lock, calls) in [(true, &["watch", "flush", "mark {} in head"][..]), (false, &["watch"])] {
+    for (has_lock, calls) in [(true, &RENEWED[..]), (false, &["watch"])] {
         let (ceph, watch) = if has_lock { start_owner().await } else { start(Timeouts::default()).await };
         let stall = ceph.0.stall.lock().await;
         ceph.lose_watch();
