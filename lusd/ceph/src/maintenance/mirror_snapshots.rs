@@ -8,7 +8,8 @@
 //! * The last one that fits into a peer's limit. Its transfer then becomes a part of the next.
 //!
 //! The owner refuses already the snapshot that would take that last place after a user snapshot, because it cannot
-//! refuse a later one while the disk has no owner.
+//! refuse a later one while the disk has no owner. If that snapshot is taken without an owner, the next one removes it
+//! before its first write. The removal is harmless then, because no object has a version that belongs to it.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -18,7 +19,7 @@ use tokio::time::Instant;
 
 use super::notification::RequestId;
 use super::refusal::SnapshotRefusal;
-use crate::{Image, OwnerNote, Result, SnapshotEntry, SnapshotKind};
+use crate::{Image, ImageHeader, OwnerNote, Pool, Result, SnapshotEntry, SnapshotKind};
 
 /// How long a request counts without a completion. Its requester repeats it every 30 s while it is queued.
 const REQUEST_LIFETIME: Duration = Duration::from_secs(120);
@@ -58,11 +59,8 @@ pub(super) async fn refusal(image: &Image) -> Result<Option<SnapshotRefusal>> {
         }
         return Ok(pool.has_untrimmed_snapshots(id).await?.then_some(SnapshotRefusal::Untrimmed));
     };
-    if is_at_limit(&entries, LIMIT_MIN) {
-        let limit = pool.image_options().await?.with_overrides(&header).mirror_snapshot_limit();
-        if is_at_limit(&entries, limit.unwrap_or(LIMIT_MIN).max(LIMIT_MIN)) {
-            return Ok(Some(SnapshotRefusal::Backlog));
-        }
+    if is_at_limit(&entries, LIMIT_MIN) && is_at_limit(&entries, limit(&pool, &header).await?) {
+        return Ok(Some(SnapshotRefusal::Backlog));
     }
     let transfer = &entries[base + 1..];
     let Some(oldest) = transfer.iter().find(|entry| entry.kind != SnapshotKind::Mirror) else {
@@ -76,6 +74,36 @@ pub(super) async fn refusal(image: &Image) -> Result<Option<SnapshotRefusal>> {
     let removed = pool.owner_notes(id).await?.get(OwnerNote::RemovedSnapshot).and_then(|id| id.parse().ok());
     let is_untrimmed = pool.has_untrimmed_after(id, oldest.id, removed.unwrap_or(0)).await?;
     Ok(is_untrimmed.then_some(SnapshotRefusal::Untrimmed))
+}
+
+impl Image {
+    /// Removes the newest mirror snapshot if an owner would have refused it for a peer's backlog. A new holder of the lock
+    /// must call this before it writes.
+    ///
+    /// # Errors
+    /// Any error from librbd or RADOS.
+    pub async fn remove_backlog_snapshot(&self) -> Result<()> {
+        let (pool, id) = (self.header_pool()?, self.id());
+        let entries = pool.snapshot_entries(id).await?;
+        let Some(newest) = entries.iter().rposition(|entry| entry.mirror.is_some()) else { return Ok(()) };
+        let (earlier, entry) = (&entries[..newest], &entries[newest]);
+        // Another peer may be copying it, and keeps librbd from removing it.
+        if entry.mirror.is_some_and(|it| it.is_primary && !it.is_demotion)
+            && entry.mirror_peers.len() == 1
+            && is_at_limit(earlier, LIMIT_MIN)
+            && is_at_limit(earlier, limit(&pool, &pool.image_header(id, &[]).await?).await?)
+        {
+            tracing::info!(id = entry.id, "removing a mirror snapshot that was taken without an owner");
+            self.finish_snapshot_removal(entry.id).await?;
+        }
+        Ok(())
+    }
+}
+
+/// The number of mirror snapshots that librbd keeps for each peer.
+async fn limit(pool: &Pool, header: &ImageHeader) -> Result<usize> {
+    let limit = pool.image_options().await?.with_overrides(header).mirror_snapshot_limit();
+    Ok(limit.unwrap_or(LIMIT_MIN).max(LIMIT_MIN))
 }
 
 /// Whether a new mirror snapshot would be the last within a peer's `limit`, and would have a user snapshot in its transfer.

@@ -344,7 +344,10 @@ impl OpenImage for CephImage {
     }
 
     fn lock_acquire(&self) -> Boxed<'_, Result<(), Error>> {
-        Box::pin(self.space.lock_acquire(&self.image, &self.pool))
+        Box::pin(async move {
+            self.space.lock_acquire(&self.image, &self.pool).await?;
+            self.image.remove_backlog_snapshot().await
+        })
     }
 
     fn is_lock_owner(&self) -> Boxed<'static, Result<bool, Error>> {
