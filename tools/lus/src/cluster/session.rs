@@ -158,12 +158,18 @@ impl Session {
     }
 
     /// Opens a second session with its own RADOS client for one LU operation, so that this client alone can be
-    /// blocklisted if the operation is interrupted. Returns the session and its client's address.
+    /// blocklisted if the operation is interrupted. Returns the session and its client's address. Unless `may_evict`,
+    /// librbd fails instead of fencing the dead holder of a lock.
     ///
     /// # Errors
     /// Connection errors.
-    pub(crate) async fn for_operation(&self, claimed: Claimed) -> Result<(Self, ClientAddr)> {
+    pub(crate) async fn for_operation(
+        &self,
+        claimed: Claimed,
+        may_evict: bool,
+    ) -> Result<(Self, ClientAddr)> {
         let options = self.options.clone().without_timeouts();
+        let options = if may_evict { options } else { options.without_eviction() };
         let cluster = waiting("the cluster's monitors", Cluster::connect(options)).await?;
         let addr: ClientAddr = cluster
             .address()

@@ -14,6 +14,9 @@
 //! If nobody holds the image's exclusive lock, as during a handover, librbd acquires the lock and does the work in the
 //! command's own client. The LU's next owner then fences that client. The command restarts, and librbd forwards the
 //! work to the new owner.
+//!
+//! librbd evicts a holder whose watch has expired, with a fence of only an hour. A command that finds a holder outside LUS
+//! therefore uses a client that cannot evict.
 
 use lus_map::change::together;
 use lus_map::{Change, LusMap, Origin};
@@ -28,7 +31,7 @@ use lus_map_store::StoreError;
 use lusd_ceph::{Errno, Pool, Watch, WatchEvent};
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::disk::Disk;
 use super::observe::observe;
@@ -37,6 +40,7 @@ use crate::cli::error::{Failure, Kind, Result};
 use crate::cli::output::{Reply, print_stderr};
 use crate::cluster::image;
 use crate::cluster::session::{Claimed, Session};
+use crate::cluster::state::Lock;
 
 /// Maximum number of attempts for a command whose RADOS client is repeatedly blocklisted. A daemon that takes over the
 /// LU does that if the client holds the image's lock.
@@ -54,6 +58,8 @@ const POLL: Duration = Duration::from_millis(100);
 /// Timeout of the RADOS watch through which other `lus` commands check that this one is still running. The OSD drops
 /// the watch if the client is unresponsive for this long.
 const WATCH_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a command waits for the list of an image's lock holders. Some commands work while its pool hangs.
+const LOCKERS_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay between attempts to re-establish a broken watch.
 const WATCH_PAUSE: Duration = Duration::from_secs(1);
 
@@ -113,13 +119,17 @@ pub(super) async fn run(session: &Session, work: Work<'_>, plan: Plan) -> Result
     let mut claimed =
         Claimed { addr: None, operation: plan.operation, since: session.now(), is_repeated: false };
     for _ in 0..ATTEMPTS {
-        let claim = Claim::take(session, &ids, &plan, claimed).await?;
+        let may_evict = foreign_lock(session, &ids).await?.is_none();
+        let claim = Claim::take(session, &ids, &plan, claimed, may_evict).await?;
         let done = tokio::select! {
             done = claim.execute(work) => done,
             () = claim.until_fenced(session) => Err(Failure::new(Errno::ESHUTDOWN, "the command was fenced")),
         };
         if done.is_ok() || !claim.is_fenced(session).await {
-            return claim.end(session, done).await;
+            return match claim.end(session, done).await {
+                Err(failure) if !may_evict => Err(with_takeover(session, &ids, failure).await),
+                done => done,
+            };
         }
         claimed = Claimed { is_repeated: true, ..claim.session.claimed()?.clone() };
         let addr = claim.addr.clone();
@@ -133,6 +143,36 @@ pub(super) async fn run(session: &Session, work: Work<'_>, plan: Plan) -> Result
         print_stderr("another daemon has taken the disk over: retrying");
     }
     Err(Failure::new(Errno::EBUSY, format!("the disk's owner keeps changing; to go on: {}", plan.command)))
+}
+
+/// Returns the first of `lus` that a client outside LUS has locked, with that lock. A client that is fenced for good does
+/// not count.
+async fn foreign_lock(session: &Session, lus: &[LuId]) -> Result<Option<(Disk, Lock)>> {
+    for lu in lus {
+        // The command reports a missing image or pool itself.
+        let Ok(disk) = Disk::of_id(session, lu).await else { continue };
+        let lockers = timeout(LOCKERS_TIMEOUT, image::lockers(&disk.pool, &disk.image_id));
+        let Ok(Ok(lockers)) = lockers.await else { continue };
+        // A daemon's client is in the map before it opens an image, so the map must be read after the locks.
+        let map = session.map().await?;
+        let locks = lockers.iter().map(|locker| Lock::of(locker, &map, None)).collect();
+        if let Some(lock) = takeover::blocking_lock(session, locks).await {
+            return Ok(Some((disk, lock)));
+        }
+    }
+    Ok(None)
+}
+
+/// Explains the `failure` of a command that may have needed the lock of a dead or frozen client.
+async fn with_takeover(session: &Session, lus: &[LuId], mut failure: Failure) -> Failure {
+    if let Ok(Some((disk, lock))) = foreign_lock(session, lus).await
+        && !failure.message.contains("lus lu takeover")
+    {
+        let takeover = command!("lus lu takeover {}", disk.lu.name());
+        failure.message +=
+            &format!("\n{} is locked by {lock}; if it is dead or frozen, first: {takeover}", disk.spec);
+    }
+    failure
 }
 
 /// Looks up the LUs that exist and have an image.
@@ -193,9 +233,15 @@ fn cannot_record(failure: &Failure) -> bool {
 }
 
 impl Claim {
-    async fn take(outer: &Session, lus: &[LuId], plan: &Plan, previous: Claimed) -> Result<Self> {
+    async fn take(
+        outer: &Session,
+        lus: &[LuId],
+        plan: &Plan,
+        previous: Claimed,
+        may_evict: bool,
+    ) -> Result<Self> {
         let replaces = previous.addr.iter().cloned().collect();
-        let (session, addr) = outer.for_operation(previous).await?;
+        let (session, addr) = outer.for_operation(previous, may_evict).await?;
         let mut claim =
             Self { session, addr, lus: lus.to_vec(), responder: JoinSet::new(), broken: Arc::default() };
         let recorded = match claim.start_responders().await {
