@@ -14,6 +14,9 @@ const MAX_AGE: Duration = Duration::from_secs(26 * 3600);
 /// How long a mirror snapshot may wait for the end of its transfer, unless the image has [`MAX_AGE_KEY`].
 const MAX_WAIT: Duration = Duration::from_secs(3600);
 
+/// How long an rbd-mirror may have run after its last report. It reports every 30 s.
+const REPORT_GAP: Duration = Duration::from_secs(45);
+
 /// Why a mirrored image would not survive the loss of its site.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Unprotected {
@@ -67,27 +70,30 @@ fn linked_since_promotion(entries: &[SnapshotEntry]) -> Vec<&SnapshotEntry> {
     Vec::from_iter(SnapshotEntry::since_promotion(entries).iter().filter(|entry| is_awaited(entry)))
 }
 
-/// Whether an rbd-mirror has a primary image open, and may be in a transfer. If its mirror snapshots are removed, that
-/// transfer goes on, copies holes, and still counts as complete. `pool` is the image's pool.
+/// Whether an rbd-mirror may be in a transfer of a primary image. If its mirror snapshots are removed, that transfer goes
+/// on, copies holes, and still counts as complete. So does one that was cut off, when its link returns. `pool` is the
+/// image's pool.
 ///
 /// # Errors
 /// Any error from librbd or RADOS.
 pub async fn may_be_in_transfer(image: &Image, pool: &Pool) -> Result<bool> {
     let id = image.id();
-    if !pool.is_watched_by_mirror(id).await? {
-        return Ok(false);
-    }
+    let is_watched = pool.is_watched_by_mirror(id).await?;
     let (reports, header) = (image.peer_reports().await?, pool.image_header(id, &[STAMP_KEY]).await?);
     let entries = pool.snapshot_entries(id).await?;
-    Ok(match linked_since_promotion(&entries)[..] {
-        [] => false,
+    let next = match linked_since_promotion(&entries)[..] {
         // A full copy, too, has only one.
-        [only] => {
-            !reports.show_complete_copies(only.mirror_peers.len())
-                && unprotected(id, &header, &entries, &reports).is_some()
+        [only]
+            if !reports.show_complete_copies(only.mirror_peers.len())
+                && unprotected(id, &header, &entries, &reports).is_some() =>
+        {
+            only
         }
-        _ => true,
-    })
+        [_, next, ..] => next,
+        _ => return Ok(false),
+    };
+    let created = Duration::from_micros(next.created_us);
+    Ok(is_watched || reports.last_replay().is_some_and(|time| created <= time + REPORT_GAP))
 }
 
 /// Why the copy of an image has stopped advancing. Times are in microseconds since the Unix epoch.

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::ffi::{CStr, CString, c_char};
 use std::ptr;
+use std::time::Duration;
 
 use lusd_ceph_sys as sys;
 
@@ -30,20 +31,34 @@ const NO_STATUS: sys::rbd_mirror_image_global_status_t = sys::rbd_mirror_image_g
 
 /// The last status description of each other site, and whether its rbd-mirror is running.
 #[derive(Clone, Debug, Default)]
-pub struct PeerReports(Vec<(String, bool)>);
+pub struct PeerReports {
+    sites: Vec<(String, bool)>,
+    /// The time of the last report that showed the replay of snapshots, in seconds since the Unix epoch.
+    last_replay: Option<u64>,
+}
 
 impl PeerReports {
     fn of(status: &sys::rbd_mirror_image_global_status_t) -> Self {
-        Self(remote_sites(status).map(|site| (text(site.description), site.up)).collect())
+        let replaying = remote_sites(status).filter(|site| text(site.description).contains(IS_REPLAYING));
+        Self {
+            sites: remote_sites(status).map(|site| (text(site.description), site.up)).collect(),
+            last_replay: replaying.filter_map(|site| site.last_update.try_into().ok()).max(),
+        }
+    }
+
+    /// When a site has last reported that it copies snapshots, as the time since the Unix epoch. `None` if each has
+    /// stopped cleanly since.
+    pub fn last_replay(&self) -> Option<Duration> {
+        self.last_replay.map(Duration::from_secs)
     }
 
     fn running(&self) -> impl Iterator<Item = &str> {
-        self.0.iter().filter(|(_, is_up)| *is_up).map(|(report, _)| report.as_str())
+        self.sites.iter().filter(|(_, is_up)| *is_up).map(|(report, _)| report.as_str())
     }
 
     /// Whether `peers` sites show a complete copy, of any age, and no running site lacks one.
     pub fn show_complete_copies(&self, peers: usize) -> bool {
-        self.0.iter().filter(|(report, _)| report.contains(HAS_COPY)).count() >= peers
+        self.sites.iter().filter(|(report, _)| report.contains(HAS_COPY)).count() >= peers
             && self.running().all(|report| report.contains(HAS_COPY))
     }
 
@@ -54,17 +69,17 @@ impl PeerReports {
 
     /// Whether no site has reported anything.
     pub fn are_missing(&self) -> bool {
-        self.0.iter().all(|(report, _)| report.is_empty() || report == NOT_FOUND)
+        self.sites.iter().all(|(report, _)| report.is_empty() || report == NOT_FOUND)
     }
 
     /// Whether another site has last reported that it copies snapshots from here.
     pub fn show_following(&self) -> bool {
-        self.0.iter().any(|(report, _)| report.contains(IS_REPLAYING))
+        self.sites.iter().any(|(report, _)| report.contains(IS_REPLAYING))
     }
 
     /// Whether other sites have reported on an image with a journal, and none is replaying it or has the primary.
     pub fn show_stopped_journal(&self) -> bool {
-        let is_primary = self.0.iter().any(|(report, _)| report == PRIMARY);
+        let is_primary = self.sites.iter().any(|(report, _)| report == PRIMARY);
         !self.are_missing() && !is_primary && !self.running().any(|it| it.contains(IS_REPLAYING_JOURNAL))
     }
 

@@ -73,11 +73,13 @@ impl Disk {
         let (spec, deadline, mut has_waited) = (&self.spec, Instant::now() + TRANSFER_TIMEOUT, false);
         self.with(OpenMode::ReadOnly, async |image| {
             while may_be_in_transfer(image, &self.pool).await? {
-                if Instant::now() >= deadline {
+                if Instant::now() >= deadline || !self.pool.is_watched_by_mirror(&self.image_id).await? {
                     let why = format!(
                         "the copy of {spec} cannot be replaced during a transfer, which would leave wrong data in it; \
-                         see: {}; repeat the command later, or while rbd-mirror is stopped at the other site",
-                        command!("rbd mirror image status {}", spec)
+                         see: {}; repeat the command when the transfer has ended, or make sure that rbd-mirror does not \
+                         run at the other site, and end the mirroring: {}",
+                        command!("rbd mirror image status {}", spec),
+                        command!("rbd mirror image disable {}", spec)
                     );
                     return Err(Failure::new(Errno::EBUSY, why));
                 }
