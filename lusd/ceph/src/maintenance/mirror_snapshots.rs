@@ -59,7 +59,7 @@ pub(super) async fn refusal(image: &Image) -> Result<Option<SnapshotRefusal>> {
         }
         return Ok(pool.has_untrimmed_snapshots(id).await?.then_some(SnapshotRefusal::Untrimmed));
     };
-    if is_at_limit(&entries, LIMIT_MIN) && is_at_limit(&entries, limit(&pool, &header).await?) {
+    if is_at_limit(&entries, LIMIT_MIN) && is_at_limit(&entries, limit(pool, &header).await?) {
         return Ok(Some(SnapshotRefusal::Backlog));
     }
     let transfer = &entries[base + 1..];
@@ -91,7 +91,7 @@ impl Image {
         if entry.mirror.is_some_and(|it| it.is_primary && !it.is_demotion)
             && entry.mirror_peers.len() == 1
             && is_at_limit(earlier, LIMIT_MIN)
-            && is_at_limit(earlier, limit(&pool, &pool.image_header(id, &[]).await?).await?)
+            && is_at_limit(earlier, limit(pool, &pool.image_header(id, &[]).await?).await?)
         {
             tracing::info!(id = entry.id, "removing a mirror snapshot that was taken without an owner");
             self.finish_snapshot_removal(entry.id).await?;

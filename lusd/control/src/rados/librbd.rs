@@ -346,7 +346,14 @@ impl OpenImage for CephImage {
     fn lock_acquire(&self) -> Boxed<'_, Result<(), Error>> {
         Box::pin(async move {
             self.space.lock_acquire(&self.image, &self.pool).await?;
-            self.image.remove_backlog_snapshot().await
+            match self.image.remove_backlog_snapshot().await {
+                // A snapshot entry that only a newer Ceph can read must not keep the disk from its hosts.
+                Err(error @ Error::Malformed { .. }) => {
+                    tracing::warn!(%error, "cannot check the mirror snapshots")
+                }
+                removed => removed?,
+            }
+            Ok(())
         })
     }
 
