@@ -26,7 +26,7 @@ pub use confirmed::confirm_group_snapshot;
 pub use direct_copy_up::{copy_up_all, copy_up_directly};
 pub use mirror_guard::{MirrorWait, mirror_wait, remove_unless_mirror_needs};
 pub use new_copy::{
-    NEW_COPY_KEY, Replacement, awaits_new_copy, drop_copy, former_mirror_ids, replacement, start_copy,
+    NEW_COPY_KEY, Replacement, awaits_new_copy, doubt_copy, former_mirror_ids, replacement, start_copy,
 };
 pub use promotion::{CopyState, DataState, MirroredImage, UNVERIFIED_KEY, record_arrival};
 pub use protection::{Lag, MAX_AGE_KEY, Unprotected, lag, may_be_in_transfer, unprotected};

@@ -1,11 +1,13 @@
 //! Replaces the copy of an image with snapshot-based mirroring, around a change that rbd-mirror would copy wrongly.
 //!
 //! ```text
-//! drop_copy: note ─► disable mirroring        the change        start_copy: trimmed? ─► enable ─► close the note
+//! doubt_copy: note ─► mark    no transfer? ─► disable mirroring    the change    start_copy: trimmed? ─► enable ─► close the note
 //! ```
 //!
 //! The other site deletes its copy when mirroring is disabled, and makes a new one under a new global ID. A site that is
 //! cut off meanwhile keeps the old copy, which never gets the change.
+//!
+//! A transfer that begins after the last check gets the [mark](crate::resync), so nobody vouches for its result.
 //!
 //! After a forced promotion, the lost site needs the old global ID for its resync. So until that site follows, mirroring stays
 //! enabled, and the mirror snapshots from before the change are removed instead. A resync begins at the oldest one.
@@ -62,7 +64,7 @@ impl Note {
     }
 }
 
-/// Whether [`drop_copy`] has begun, and [`start_copy`] has not ended. `header` must have been read with [`NEW_COPY_KEY`].
+/// Whether [`doubt_copy`] has begun, and [`start_copy`] has not ended. `header` must have been read with [`NEW_COPY_KEY`].
 pub fn awaits_new_copy(header: &ImageHeader, image_id: &str) -> bool {
     Note::of(header, image_id).is_some()
 }
@@ -108,13 +110,12 @@ async fn is_followed(image: &Image, pool: &Pool) -> Result<bool> {
     Ok(pool.is_watched_by_mirror(image.id()).await? || image.peer_reports().await?.show_following())
 }
 
-/// Keeps the change that `cause` names from reaching the present copy of a primary image. [`start_copy`] must follow it.
-/// The caller must first wait while [`may_be_in_transfer`].
+/// Marks the present copy of a primary image as spoiled by the change that `cause` names. For a [`Replacement::NewCopy`], the
+/// caller must then wait while [`may_be_in_transfer`], and disable mirroring. [`start_copy`] must follow the change.
 ///
 /// # Errors
-/// EBUSY if a clone of the image is mirrored; any other error from librbd or RADOS.
-pub async fn drop_copy(image: &Image, pool: &Pool, how: Replacement, cause: &str) -> Result<()> {
-    let id = image.id();
+/// Any RADOS error.
+pub async fn doubt_copy(pool: &Pool, id: &str, cause: &str) -> Result<()> {
     let Some(global_id) = pool.mirror_id(id).await? else { return Ok(()) };
     let header = pool.image_header(id, &[NEW_COPY_KEY]).await?;
     let mut note = Note::of(&header, id).or_else(|| Note::of(&header, &global_id)).unwrap_or_default();
@@ -123,10 +124,7 @@ pub async fn drop_copy(image: &Image, pool: &Pool, how: Replacement, cause: &str
     note.former_ids.insert(0, global_id.clone());
     note.schedule = read_schedule(pool, id).await?.unwrap_or(note.schedule);
     note.store(pool, id).await?;
-    match how {
-        Replacement::NewCopy => image.disable_mirroring().await,
-        Replacement::AwaitedResync => mark_for_resync(pool, id, cause).await,
-    }
+    mark_for_resync(pool, id, cause).await
 }
 
 /// Lets the other site copy the changed image. Returns `None`, and must be repeated, if the OSDs first have to trim.

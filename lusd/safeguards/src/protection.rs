@@ -14,8 +14,8 @@ const MAX_AGE: Duration = Duration::from_secs(26 * 3600);
 /// How long a mirror snapshot may wait for the end of its transfer, unless the image has [`MAX_AGE_KEY`].
 const MAX_WAIT: Duration = Duration::from_secs(3600);
 
-/// How long an rbd-mirror may have run after its last report. It reports every 30 s.
-const REPORT_GAP: Duration = Duration::from_secs(45);
+/// How long an rbd-mirror may have run after its last contact with the pool.
+const CONTACT_GAP: Duration = Duration::from_secs(45);
 
 /// Why a mirrored image would not survive the loss of its site.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -92,8 +92,13 @@ pub async fn may_be_in_transfer(image: &Image, pool: &Pool) -> Result<bool> {
         [_, next, ..] => next,
         _ => return Ok(false),
     };
-    let created = Duration::from_micros(next.created_us);
-    Ok(is_watched || reports.last_replay().is_some_and(|time| created <= time + REPORT_GAP))
+    if is_watched || reports.show_idle_sites() {
+        return Ok(is_watched);
+    }
+    match pool.peers_last_seen().await {
+        Err(error) if error.is_permission_denied() => Ok(true),
+        seen => Ok(Duration::from_micros(next.created_us) <= seen? + CONTACT_GAP),
+    }
 }
 
 /// Why the copy of an image has stopped advancing. Times are in microseconds since the Unix epoch.

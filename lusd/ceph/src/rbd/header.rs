@@ -147,7 +147,7 @@ impl<'a> Decoder<'a> {
         self.bytes(N)?.try_into().ok()
     }
 
-    fn byte(&mut self) -> Option<u8> {
+    pub(crate) fn byte(&mut self) -> Option<u8> {
         self.array().map(u8::from_le_bytes)
     }
 

@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use lusd_ceph_sys as sys;
 
-use crate::{Image, Pool, Result, error::check, rados::pool_limit::blocking_in};
+use crate::{
+    Error, Image, MIRRORING, Pool, Result, error::check, rados::pool_limit::blocking_in, rbd::header::Decoder,
+};
 
 /// Number of image statuses requested from librbd at a time.
 const PAGE: usize = 256;
@@ -22,6 +24,11 @@ const HAS_COPY: &str = "\"local_snapshot_timestamp\"";
 /// The field that the description has whenever rbd-mirror is replaying snapshots, but not while it starts or stops.
 const IS_REPLAYING: &str = "\"remote_snapshot_timestamp\"";
 
+/// `MIRROR_IMAGE_STATUS_STATE_ERROR` and `MIRROR_IMAGE_STATUS_STATE_STOPPED`.
+const IDLE_STATES: [sys::rbd_mirror_image_status_state_t; 2] = [1, 6];
+/// The prefix of the peers' keys in [`MIRRORING`].
+const PEER_PREFIX: &str = "mirror_peer_";
+
 const NO_STATUS: sys::rbd_mirror_image_global_status_t = sys::rbd_mirror_image_global_status_t {
     name: ptr::null_mut(),
     info: sys::rbd_mirror_image_info_t { global_id: ptr::null_mut(), state: 0, primary: false },
@@ -33,23 +40,22 @@ const NO_STATUS: sys::rbd_mirror_image_global_status_t = sys::rbd_mirror_image_g
 #[derive(Clone, Debug, Default)]
 pub struct PeerReports {
     sites: Vec<(String, bool)>,
-    /// The time of the last report that showed the replay of snapshots, in seconds since the Unix epoch.
-    last_replay: Option<u64>,
+    /// Whether each site has last reported a stop or an error.
+    are_idle: bool,
 }
 
 impl PeerReports {
     fn of(status: &sys::rbd_mirror_image_global_status_t) -> Self {
-        let replaying = remote_sites(status).filter(|site| text(site.description).contains(IS_REPLAYING));
         Self {
             sites: remote_sites(status).map(|site| (text(site.description), site.up)).collect(),
-            last_replay: replaying.filter_map(|site| site.last_update.try_into().ok()).max(),
+            are_idle: remote_sites(status).next().is_some()
+                && remote_sites(status).all(|site| IDLE_STATES.contains(&site.state)),
         }
     }
 
-    /// When a site has last reported that it copies snapshots, as the time since the Unix epoch. `None` if each has
-    /// stopped cleanly since.
-    pub fn last_replay(&self) -> Option<Duration> {
-        self.last_replay.map(Duration::from_secs)
+    /// Whether there are reports, and each shows that its site has stopped copying the image.
+    pub fn show_idle_sites(&self) -> bool {
+        self.are_idle
     }
 
     fn running(&self) -> impl Iterator<Item = &str> {
@@ -166,6 +172,19 @@ impl Image {
 }
 
 impl Pool {
+    /// Returns when an rbd-mirror of another site was last in contact with the pool, as the time since the Unix epoch. Each
+    /// one updates that time every 30 s. librbd's C API omits it.
+    ///
+    /// # Errors
+    /// Any RADOS error; EPERM for a user who is confined to a namespace.
+    pub async fn peers_last_seen(&self) -> Result<Duration> {
+        let pool = self.cluster().pool_by_id(self.id(), None).await?;
+        let peers = pool.snapshot(MIRRORING, PEER_PREFIX).await?.omap;
+        let seconds: Option<Vec<u32>> = peers.values().map(|raw| last_seen(raw)).collect();
+        let seconds = seconds.ok_or(Error::Malformed { object: MIRRORING.to_owned(), what: "peer" })?;
+        Ok(Duration::from_secs(seconds.into_iter().max().unwrap_or(0).into()))
+    }
+
     /// Returns the other sites' reports by image ID. Cheap if the pool is not mirrored.
     ///
     /// # Errors
@@ -185,6 +204,17 @@ impl Pool {
         })
         .await
     }
+}
+
+/// Decodes the time of the last contact from a `cls::rbd::MirrorPeer`. It is 0 for a peer that was never seen.
+fn last_seen(raw: &[u8]) -> Option<u32> {
+    let (version, _, mut body) = Decoder(raw).versioned()?;
+    if version < 2 {
+        return Some(0);
+    }
+    let (_uuid, _site, _client) = (body.sized()?, body.sized()?, body.sized()?);
+    let (_pool, _direction, _mirror_uuid) = (body.u64()?, body.byte()?, body.sized()?);
+    Some(u32::from_le_bytes(body.array()?))
 }
 
 /// Adds one page of image statuses after the id `last` to `found`. Returns the id to continue from, or `None` after the last page.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use lus_map::advice::printable;
 use lus_map::command;
 use lusd_ceph::{Chain, Errno, Image, OpenMode, SnapshotEntry};
-use lusd_safeguards::{MirrorWait, may_be_in_transfer, mirror_wait};
+use lusd_safeguards::{MirrorWait, Replacement, may_be_in_transfer, mirror_wait, replacement};
 use tokio::time::{Instant, sleep};
 
 use super::disk::Disk;
@@ -72,14 +72,14 @@ impl Disk {
     pub(super) async fn until_transfer_ends(&self) -> Result<bool> {
         let (spec, deadline, mut has_waited) = (&self.spec, Instant::now() + TRANSFER_TIMEOUT, false);
         self.with(OpenMode::ReadOnly, async |image| {
-            while may_be_in_transfer(image, &self.pool).await? {
-                if Instant::now() >= deadline || !self.pool.is_watched_by_mirror(&self.image_id).await? {
+            let will_disable = replacement(image, &self.pool).await? == Some(Replacement::NewCopy);
+            while will_disable && may_be_in_transfer(image, &self.pool).await? {
+                if Instant::now() >= deadline {
                     let why = format!(
                         "the copy of {spec} cannot be replaced during a transfer, which would leave wrong data in it; \
-                         see: {}; repeat the command when the transfer has ended, or make sure that rbd-mirror does not \
-                         run at the other site, and end the mirroring: {}",
-                        command!("rbd mirror image status {}", spec),
-                        command!("rbd mirror image disable {}", spec)
+                         see: {}; repeat the command when the transfer has ended; if it cannot end, see \"Resync a \
+                         copy\" in doc/site.md",
+                        command!("rbd mirror image status {}", spec)
                     );
                     return Err(Failure::new(Errno::EBUSY, why));
                 }

@@ -10,7 +10,7 @@ use lus_map::advice::printable;
 use lus_map::operation::Operation;
 use lus_map::{LuId, LuName, command};
 use lusd_ceph::{Errno, Features, MirrorState, OpenMode, SnapshotKind};
-use lusd_safeguards::{NEW_COPY_KEY, Replacement, awaits_new_copy, drop_copy, replacement, start_copy};
+use lusd_safeguards::{NEW_COPY_KEY, Replacement, awaits_new_copy, doubt_copy, replacement, start_copy};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
 
@@ -154,8 +154,14 @@ impl Disk {
             print_stderr(self.warning(cause));
             self.until_transfer_ends().await?;
         }
+        doubt_copy(&self.pool, &self.image_id, cause.name()).await?;
+        if how == Replacement::AwaitedResync {
+            return Ok(());
+        }
+        // A mirror snapshot may have come just before the mark.
+        self.until_transfer_ends().await?;
         self.with(OpenMode::ReadWrite, async |image| {
-            drop_copy(image, &self.pool, how, cause.name()).await.map_err(|error| self.refused(error))
+            image.disable_mirroring().await.map_err(|error| self.refused(error))
         })
         .await
     }
