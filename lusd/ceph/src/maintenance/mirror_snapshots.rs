@@ -8,10 +8,10 @@
 //! * The last one that fits into a peer's limit. Its transfer then becomes a part of the next.
 //!
 //! The owner refuses already the snapshot that would take that last place after a user snapshot, because it cannot
-//! refuse a later one while the disk has no owner. If that snapshot is taken without an owner, the next one removes it
-//! before its first write. The removal is harmless then, because no object has a version that belongs to it.
+//! refuse a later one while the disk has no owner. If that snapshot is taken without an owner, the next one removes it,
+//! and takes no other before the OSDs have trimmed it.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -87,13 +87,17 @@ impl Image {
         let entries = pool.snapshot_entries(id).await?;
         let Some(newest) = entries.iter().rposition(|entry| entry.mirror.is_some()) else { return Ok(()) };
         let (earlier, entry) = (&entries[..newest], &entries[newest]);
-        // Another peer may be copying it, and keeps librbd from removing it.
+        // A peer that is not behind may be copying it, and keeps librbd from removing it.
+        let are_all_behind = |limit| {
+            let behind = peers_at_limit(earlier, limit);
+            !behind.is_empty() && entry.mirror_peers.iter().all(|peer| behind.contains(peer))
+        };
         if entry.mirror.is_some_and(|it| it.is_primary && !it.is_demotion)
-            && entry.mirror_peers.len() == 1
-            && is_at_limit(earlier, LIMIT_MIN)
-            && is_at_limit(earlier, limit(pool, &pool.image_header(id, &[]).await?).await?)
+            && are_all_behind(LIMIT_MIN)
+            && are_all_behind(limit(pool, &pool.image_header(id, &[]).await?).await?)
         {
             tracing::info!(id = entry.id, "removing a mirror snapshot that was taken without an owner");
+            pool.set_owner_note(id, OwnerNote::RemovedSnapshot, &entry.id.to_string()).await?;
             self.finish_snapshot_removal(entry.id).await?;
         }
         Ok(())
@@ -108,11 +112,17 @@ async fn limit(pool: &Pool, header: &ImageHeader) -> Result<usize> {
 
 /// Whether a new mirror snapshot would be the last within a peer's `limit`, and would have a user snapshot in its transfer.
 fn is_at_limit(entries: &[SnapshotEntry], limit: usize) -> bool {
+    !peers_at_limit(entries, limit).is_empty()
+}
+
+fn peers_at_limit(entries: &[SnapshotEntry], limit: usize) -> HashSet<&String> {
     let own = SnapshotEntry::since_promotion(entries);
-    let Some(user) = own.iter().rposition(|entry| entry.kind != SnapshotKind::Mirror) else { return false };
+    let Some(user) = own.iter().rposition(|entry| entry.kind != SnapshotKind::Mirror) else {
+        return HashSet::new();
+    };
     let complete = || own[..user].iter().filter(|entry| entry.mirror.is_some_and(|it| it.is_complete));
     let linked = |peer| complete().filter(|entry| entry.mirror_peers.contains(peer)).count();
-    complete().flat_map(|entry| &entry.mirror_peers).any(|peer| linked(peer) + 1 >= limit)
+    complete().flat_map(|entry| &entry.mirror_peers).filter(|peer| linked(*peer) + 1 >= limit).collect()
 }
 
 #[cfg(test)]

@@ -17,7 +17,7 @@ pub enum OwnerNote {
     UnwatchedClone,
     /// Present while the object map is being repaired after an interrupted rollback.
     RepairingMap,
-    /// The ID of the last incomplete mirror snapshot that an owner has removed.
+    /// The ID of the last mirror snapshot that an owner has removed.
     RemovedSnapshot,
     /// The global ID of the last client that has requested a flatten, until the flatten completes.
     FlattenRequester,
