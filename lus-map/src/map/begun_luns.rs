@@ -80,7 +80,7 @@ impl BeginNote {
 
     /// The mappings of `map` that give the number to at least one of its hosts.
     pub fn overlapping<'a>(&'a self, map: &'a LusMap) -> impl Iterator<Item = &'a LunMapping> {
-        map.luns(&self.key.target).filter(|it| it.lun == self.key.lun && it.overlaps(self.key.host.as_ref()))
+        map.luns_under(&self.key.target, self.key.lun, self.key.host.as_ref())
     }
 
     /// Whether `map` has a disk under the number for all of its hosts.

@@ -13,7 +13,7 @@ use crate::map::LusMap;
 use crate::map::key::Key;
 use crate::map::wire::Entity;
 use crate::model::{Backend, LunMapping};
-use crate::value::id::{Epoch, LuId};
+use crate::value::id::{Epoch, Iqn, LuId, Lun};
 use crate::value::time::Timestamp;
 
 /// The prefix of the notes' omap keys in an image's header. librbd copies none of them to a clone, a copy or a mirror.
@@ -72,8 +72,10 @@ impl fmt::Display for EndNote {
 pub struct NoteChanges {
     /// The mappings and held numbers of the old map whose images need a note.
     pub ended: Vec<LunMapping>,
-    /// The mappings of the new map that need a [note of their beginning](crate::begun_luns).
+    /// The mappings of the new map that make a note obsolete.
     pub begun: Vec<LunMapping>,
+    /// The mappings of the new map whose disks have got another image.
+    pub moved: Vec<LunMapping>,
 }
 
 impl NoteChanges {
@@ -94,6 +96,9 @@ impl NoteChanges {
         for (lu, ..) in diff.lus.changed.iter().filter(|(lu, ..)| image_id(before, lu) != image_id(after, lu))
         {
             changes.ended.extend(before.all_luns().filter(|it| it.lu == *lu).cloned());
+            changes
+                .moved
+                .extend(after.all_luns().filter(|it| it.lu == *lu && after.meta().is_enabled()).cloned());
         }
         if !changes.begun.is_empty() || !diff.lus.removed.is_empty() {
             // A held number needs its note when it is first reused, and before the map forgets its entry or its image.
@@ -110,6 +115,11 @@ impl NoteChanges {
         changes.begun.retain(|it| after.meta().is_enabled() && image_id(after, &it.lu).is_some());
         changes
     }
+
+    /// The mappings that need a [note of their beginning](crate::begun_luns). The former pool of a disk may be removed.
+    pub fn begun_or_moved(&self) -> Vec<&LunMapping> {
+        self.begun.iter().chain(&self.moved).collect()
+    }
 }
 
 fn image_id<'a>(map: &'a LusMap, lu: &LuId) -> Option<&'a str> {
@@ -122,9 +132,21 @@ fn image_id<'a>(map: &'a LusMap, lu: &LuId) -> Option<&'a str> {
 impl LusMap {
     /// The mappings that give the number of `old`, an entry of any map, to at least one of its hosts.
     pub fn overlapping_luns<'a>(&'a self, old: &'a LunMapping) -> impl Iterator<Item = &'a LunMapping> {
-        let of_number =
-            self.luns(&old.target).skip_while(|new| new.lun < old.lun).take_while(|new| new.lun == old.lun);
-        of_number.filter(|new| new.overlaps(old.host.as_ref()))
+        self.luns_under(&old.target, old.lun, old.host.as_ref())
+    }
+
+    /// The mappings that give a number to `host`, or to any host if that is `None`.
+    pub(crate) fn luns_under<'a>(
+        &'a self,
+        target: &'a Iqn,
+        lun: Lun,
+        host: Option<&'a Iqn>,
+    ) -> impl Iterator<Item = &'a LunMapping> {
+        self.luns
+            .iter_from(move |key| (&key.target, key.lun) < (target, lun))
+            .take_while(move |(key, _)| (&key.target, key.lun) == (target, lun))
+            .map(|(_, mapping)| &***mapping)
+            .filter(move |it| it.gone.is_none() && it.overlaps(host))
     }
 
     /// Whether a host of `old`, an entry of an earlier map, has another disk under its number.

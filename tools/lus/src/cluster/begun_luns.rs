@@ -27,9 +27,9 @@ async fn in_time<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
 ///
 /// # Errors
 /// A pool does not accept its notes. One that is gone needs none, because no host can use its disks.
-pub(crate) async fn write(session: &Session, map: &LusMap, mappings: &[LunMapping]) -> Result<()> {
+pub(crate) async fn write(session: &Session, map: &LusMap, mappings: Vec<&LunMapping>) -> Result<()> {
     let mut places = BTreeMap::<_, (&ImageSpec, Notes)>::new();
-    for (mapping, lu) in mappings.iter().filter_map(|it| Some((it, map.lu(&it.lu)?))) {
+    for (mapping, lu) in mappings.into_iter().filter_map(|it| Some((it, map.lu(&it.lu)?))) {
         let Backend::Rbd { image, .. } = &lu.backend else { continue };
         let (note, place) = (BeginNote::of(map, mapping), (lu.pool_id, image.pool(), image.namespace()));
         places.entry(place).or_insert((image, Notes::new())).1.insert(note.omap_key(), note);

@@ -144,7 +144,7 @@ impl Attempt<'_> {
         self.notes.extend(dropped::store_or_log(self.session, &notices).await);
         let luns = NoteChanges::between(self.before, &after);
         self.note_ended_luns(&after, &luns.ended, unnoted).await?;
-        begun_luns::write(self.session, &after, &luns.begun).await?;
+        begun_luns::write(self.session, &after, luns.begun_or_moved()).await?;
         let Commit::Committed(done) = store.commit(self.before, &self.increment).await? else {
             return Ok(None);
         };

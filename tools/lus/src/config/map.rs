@@ -277,7 +277,7 @@ impl RestoreArgs {
         if let Some(before) = there.map {
             let (ended, begun) = tokio::join!(
                 ended_luns::write(session, (before, &map), &luns.ended),
-                begun_luns::write(session, &map, &luns.begun)
+                begun_luns::write(session, &map, luns.begun_or_moved())
             );
             warnings.extend((!ended.is_empty() || begun.is_err()).then(|| losses::UNNOTED.to_owned()));
         }
