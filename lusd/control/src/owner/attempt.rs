@@ -499,12 +499,7 @@ impl Attempt<'_> {
             }
         }
         let mut note = ReservationNote::new(self.image()?.header(), self.lu.id, noted.ok());
-        match note.update(&record.reservations).await {
-            Err(error) if error.is_fenced() => return Err(error.into()),
-            // The owner repeats it, and hosts need not wait for that.
-            Err(error) => warn!(%error, "cannot store the reservations in the image's header"),
-            Ok(()) => {}
-        }
+        note.update(&record.reservations).await?;
         self.reservation_note = Some(note);
         Ok(true)
     }
