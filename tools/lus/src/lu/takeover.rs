@@ -213,6 +213,9 @@ fn short_lived(holder: &Lock, entry: &BlocklistEntry, repeat: &str) -> Failure {
 
 /// Returns a note that says which daemon will acquire the LU after the fence.
 fn next(map: &LusMap, name: &LuName) -> String {
+    if map.lu_named(name).is_some_and(|lu| lu.released) {
+        return format!("logical unit '{name}' stays released");
+    }
     let owner = map
         .lu_named(name)
         .and_then(|lu| map.placement(&lu.id))
