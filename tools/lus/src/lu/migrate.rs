@@ -47,9 +47,8 @@ use super::{family, free_space, marks};
 use crate::cli::error::{Failure, Result};
 use crate::cli::output::{Reply, print_stderr};
 use crate::cli::signal::exit_on_signal;
-use crate::cluster::ended_luns;
 use crate::cluster::session::Session;
-use crate::cluster::{caps, daemons, image};
+use crate::cluster::{begun_luns, caps, daemons, ended_luns, image};
 use crate::daemons::init;
 
 /// Timeout for the daemon that serves the LU to drain in-flight I/O and close the old image. On timeout the migration
@@ -527,6 +526,10 @@ impl Step<'_> {
                     pool.clear_migration(&disk.image_id).await?;
                 }
             }
+            // The old pool may be removed afterwards, with its notes.
+            let map = self.session.map().await?;
+            let mappings = map.all_luns().filter(|it| it.lu == disk.lu.id).collect();
+            begun_luns::write(self.session, &map, mappings).await?;
             client.remove(migration, &disk.image_id).await?;
         }
         self.mark_finished(client).await
