@@ -477,7 +477,7 @@ async fn serve(registered: Registered, again: bool) -> anyhow::Result<Running> {
     let activity = metrics::top_responder(service.clone(), &registration.key);
     let follower = MapFollower::start(&store, &registration.key, Some(activity)).await?;
     service_map::register(&control, &config).await;
-    let has_plain_links = peer_listener.as_ref().is_some_and(|listener| !listener.is_secure());
+    let has_plain_links = peer_listener.is_some() && !config.peer_secure;
     let security_health =
         security_health::monitor(control.clone(), service.clone(), follower.maps(), has_plain_links);
     let has_shards = Arc::<AtomicBool>::default();

@@ -160,8 +160,8 @@ pub struct Config {
     /// Listening address for peer daemons. Port 0 selects a free port. `None` selects the address of the daemon's Ceph
     /// client.
     pub peer_address: Option<SocketAddr>,
-    /// Whether connections to other LUS daemons are encrypted. `None` follows Ceph's `ms_cluster_mode`.
-    pub peer_secure: Option<bool>,
+    /// Whether connections to other LUS daemons are encrypted.
+    pub peer_secure: bool,
     /// The pool that holds the LUS map.
     pub pool: String,
     /// Number of threads that serve connections.
@@ -357,7 +357,7 @@ impl Config {
             nvme_portals: Vec::new(),
             nvme_discovery_port: None,
             peer_address: None,
-            peer_secure: None,
+            peer_secure: true,
             pool: String::new(),
             shards: 1,
             data_clients: 1,
@@ -492,10 +492,7 @@ impl Config {
         self.nvme_discovery_port =
             u16::try_from(s.number("lus_nvme_discovery_port")).ok().filter(|port| *port != 0);
         self.peer_address = s.portals("lus_peer_address").pop();
-        self.peer_secure = match s.text("lus_peer_mode") {
-            "ceph" => None,
-            mode => Some(mode == "secure"),
-        };
+        self.peer_secure = s.text("lus_peer_mode") != "crc";
         self.pool = s.text("lus_pool").to_owned();
         let cores = Some(s.number("lus_cores")).filter(|cores| *cores != 0).unwrap_or(cores);
         let set = ["lus_shards", "lus_data_clients", "lus_data_client_threads"].map(|name| s.number(name));

@@ -80,15 +80,7 @@ impl PeerListener {
         let set = config.peer_address;
         let ip = set.map(|address| address.ip()).or(ceph).unwrap_or(Ipv4Addr::LOCALHOST.into());
         let port = set.map(|address| address.port()).filter(|port| *port != 0);
-        let as_ceph =
-            || control.conf_get("ms_cluster_mode").is_ok_and(|mode| mode.trim().starts_with("secure"));
-        let secure = config.peer_secure.unwrap_or_else(as_ceph);
-        Ok(Self { listener: lusd_peer::bind(ip, port, ports)?, key, secure })
-    }
-
-    /// Whether this daemon requires encryption on its links.
-    pub fn is_secure(&self) -> bool {
-        self.secure
+        Ok(Self { listener: lusd_peer::bind(ip, port, ports)?, key, secure: config.peer_secure })
     }
 
     /// Returns the bound address, to be registered in the map.

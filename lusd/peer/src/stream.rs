@@ -157,7 +157,7 @@ impl PeerStream {
     ///
     /// # Errors
     /// If a socket cannot be created.
-    pub async fn into_tcp(mut self) -> io::Result<StdTcpStream> {
+    pub async fn into_tcp(self) -> io::Result<StdTcpStream> {
         if self.keys.is_none() {
             return self.inner.into_std();
         }
@@ -165,7 +165,7 @@ impl PeerStream {
         let near = TcpStream::connect(listener.local_addr()?).await?;
         near.set_nodelay(true)?;
         let address = near.local_addr()?;
-        let mut far = loop {
+        let far = loop {
             let (far, from) = listener.accept().await?;
             // Another local process may have connected to the loopback port, so accept only our own connection.
             if from == address {
@@ -173,8 +173,21 @@ impl PeerStream {
             }
         };
         far.set_nodelay(true)?;
-        tokio::spawn(async move { tokio::io::copy_bidirectional(&mut self, &mut far).await });
+        tokio::spawn(self.relay(far));
         near.into_std()
+    }
+
+    /// Copies data in both directions. A forwarder takes a closed connection as proof that the owner has ended its
+    /// commands, so any other failure, such as a damaged record, leaves `local` silent until its user times out.
+    async fn relay(mut self, mut local: TcpStream) {
+        use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
+        let size = RECORD_BYTES_MAX;
+        let ended = tokio::io::copy_bidirectional_with_sizes(&mut self, &mut local, size, size).await;
+        drop(self);
+        if ended.is_err_and(|error| !matches!(error.kind(), BrokenPipe | ConnectionReset | UnexpectedEof)) {
+            // The user's close ends the copy, with or without an error.
+            let _ = tokio::io::copy(&mut local, &mut tokio::io::sink()).await;
+        }
     }
 }
 

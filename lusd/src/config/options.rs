@@ -120,9 +120,9 @@ pub const OPTIONS: &[OptionSpec] = &[
     row(
         "lus_peer_mode",
         Kind::Choice(&["ceph", "crc", "secure"]),
-        "ceph",
-        "protection of links between daemons: checksums (crc), encryption (secure), or follow ms_cluster_mode \
-         (ceph). A link is encrypted if either end requires it",
+        "secure",
+        "protection of links between daemons: encryption (secure, or its synonym ceph), or only checksums (crc). A \
+         link is encrypted if either end requires it",
     ),
     row(
         "lus_pool",
