@@ -168,7 +168,8 @@ pub async fn run(
     running.hold_floating_portals(helper.clone());
     let serving = Arc::new(running.serving());
     // The metrics server stops when this function returns.
-    let _metrics = metrics::http::Server::start(serving.clone());
+    let link_ip = links::local_ip(&running.control, &running.config);
+    let _metrics = metrics::http::Server::start(serving.clone(), link_ip);
     admin.set_running(serving, running.plane.map_watch().report_queries());
     if let Some(detached) = detached {
         detached.ready()?;
@@ -419,7 +420,7 @@ async fn register(
     let registered_portals = finder.scan(&[&map]).portals;
     let had_earlier_instance = map.daemon(&config.id).is_some();
     restored::mark_logins(&store, &map, &config.id).await;
-    let peer_listener = links::PeerListener::open(&control, &config, ceph, health_checks).await?;
+    let peer_listener = links::PeerListener::open(&control, &config, health_checks).await?;
     let peer = peer_listener.as_ref().and_then(links::PeerListener::address);
     let control_client = librbd::client(control.clone())?;
     let registration = register::register(

@@ -187,6 +187,8 @@ pub struct Config {
     pub soft_threshold_percent: u8,
     /// How often pool usage is queried from the monitors.
     pub pool_usage_interval: Duration,
+    /// Address of the Prometheus endpoint, without its port. `None` selects the address of the links to other daemons.
+    pub metrics_address: Option<SocketAddr>,
     /// Port of the Prometheus endpoint. `None` disables the endpoint.
     pub metrics_port: Option<u16>,
     /// Resource limits of the data path.
@@ -370,6 +372,7 @@ impl Config {
             suspends_disks: true,
             soft_threshold_percent: 0,
             pool_usage_interval: Duration::ZERO,
+            metrics_address: None,
             metrics_port: None,
             limits: Limits::default(),
             hostname: environment.hostname.clone(),
@@ -508,6 +511,7 @@ impl Config {
             in_use => 100 - in_use as u8,
         };
         self.pool_usage_interval = s.time("lus_pool_usage_interval");
+        self.metrics_address = s.portals("lus_metrics_address").pop();
         self.metrics_port = u16::try_from(s.number("lus_metrics_port")).ok().filter(|port| *port != 0);
         if !s.text("lus_host_name").is_empty() {
             self.hostname = s.text("lus_host_name").to_owned();
