@@ -69,6 +69,7 @@ def deploy(gateways: Gateways) -> None:
     _use_alias(gateways)
     (backup,) = _manual("Backups")
     gateways.run(f"rm -rf /root/lus-backups; {backup} </dev/null; test -s /root/lus-backups/lus-map-*.json")
+    gateways.run("ls /var/lib/ceph/*/container.lus.*/backups/lus-map-*.json")
     before = gateways.up()
     gateways.run(gateways.apply(image=image))
     qa.require(gateways.up() == before, "a repeated apply restarted a daemon")
