@@ -187,7 +187,7 @@ codes! {
         "I/O to a logical unit does not complete, although Ceph promptly answers its owner for the same objects", "the disk's \
          owner restarts by itself, unless lus health detail asks you to restart it; report the bug, unless placement groups were created again";
     LuErrors "LUS_LU_ERRORS" Warn, "1 logical unit returns I/O errors", "{} logical units return I/O errors",
-        "hosts get medium errors from a logical unit: its data cannot be read or written, or was partly erased", "see lus health detail for the cause, \
+        "hosts get I/O errors from a logical unit: its data cannot be read or written, or was partly erased", "see lus health detail for the cause, \
          and ceph health detail for damaged data";
     LuReleased "LUS_LU_RELEASED" Warn, "1 logical unit is released", "{} logical units are released",
         "a disk was released with lus lu release, or for a command such as a rollback; hosts get NOT READY", "wait for that command, or \
