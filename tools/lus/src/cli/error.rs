@@ -133,6 +133,12 @@ impl From<SecretsError> for Failure {
 
 /// Converts a rejected map change into a command failure, and appends the remedy, such as the flag that overrides the
 /// check.
+impl From<lus_map::InvalidName> for Failure {
+    fn from(error: lus_map::InvalidName) -> Self {
+        Self::invalid(error.to_string())
+    }
+}
+
 impl From<Refusal> for Failure {
     fn from(refusal: Refusal) -> Self {
         let hint = match &refusal {

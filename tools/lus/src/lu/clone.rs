@@ -87,6 +87,7 @@ pub(super) async fn clone(
         session.claimed()?;
         return register_clone(session, &disk, &snapshot, (&pool, spec), existed).await;
     }
+    lus_map::check_new_name("image name", spec.image())?;
     let chain = disk.chain().await?;
     image::check_inherited_options(&pool, spec, (&disk.spec, &chain.header)).await?;
     let (data_pool, data_note) = choose_data_pool(&disk, &chain.header, &pool, data_pool).await?;

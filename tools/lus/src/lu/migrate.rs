@@ -342,6 +342,9 @@ impl Step<'_> {
     /// image will leave its data pool.
     async fn preflight(&self, skip_space_check: bool) -> Result<()> {
         let (session, disk) = (self.session, &self.disk);
+        if self.to.image() != disk.spec.image() {
+            lus_map::check_new_name("image name", self.to.image())?;
+        }
         require_pause_support(disk.map.daemons())?;
         let mut pools = vec![image::pool(&session.cluster, &self.to).await?];
         if let Some(pool) = &self.data_pool {

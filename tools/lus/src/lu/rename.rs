@@ -41,6 +41,7 @@ pub(super) async fn rename(session: &Session, name: &LuName, new: &LuName, forge
         return Err(Failure::not_found(format!("no such image {spec}")));
     };
     if current != wanted.image() {
+        lus_map::check_new_name("image name", wanted.image())?;
         session.claimed()?;
         pool.rename_image(&current, wanted.image()).await.map_err(|error| match error.errno() {
             Errno::EEXIST => Failure::new(Errno::EEXIST, format!("image {wanted} already exists")),

@@ -222,6 +222,7 @@ impl Disk {
         if self.snapshots().await?.iter().any(|snapshot| snapshot.name == name) {
             return found().await;
         }
+        lus_map::check_new_name("snapshot name", name)?;
         if let Some(why) = marks::unfinished_rollback(&self.pool, spec, &self.image_id).await? {
             return Err(Failure::new(Errno::EBUSY, why));
         }

@@ -11,6 +11,7 @@ mod fail_if_exists;
 mod host_rename;
 mod if_exists;
 mod input;
+mod invisible;
 mod listings;
 mod lost_pool;
 mod names;

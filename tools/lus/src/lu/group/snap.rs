@@ -241,7 +241,7 @@ async fn create(session: &Session, name: &GroupName, snapshot: &str) -> Result<R
                 format!("snapshot '{name}@{snapshot}' already exists, made {}", set.created),
             ));
         }
-        Err(failure) if failure.kind == Kind::Absent => {}
+        Err(failure) if failure.kind == Kind::Absent => lus_map::check_new_name("snapshot name", snapshot)?,
         Err(failure) => return Err(failure),
     }
     if group.members.is_empty() {
