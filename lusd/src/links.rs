@@ -78,7 +78,11 @@ impl PeerListener {
         };
         let ports = number("ms_bind_port_min", *PORTS.start())..=number("ms_bind_port_max", *PORTS.end());
         let port = config.peer_address.map(|address| address.port()).filter(|port| *port != 0);
-        Ok(Self { listener: lusd_peer::bind(local_ip(control, config), port, ports)?, key, secure: config.peer_secure })
+        Ok(Self {
+            listener: lusd_peer::bind(local_ip(control, config), port, ports)?,
+            key,
+            secure: config.peer_secure,
+        })
     }
 
     /// Returns the bound address, to be registered in the map.

@@ -45,6 +45,7 @@ EXTRA: dict[str, tuple[Group, ...]] = {
     "import-tgt": (packages.VM, _named("tgt", "tgt-rbd")),
     "interfaces": (packages.VENV,),
     "kubernetes": ({"openssl": "openssl"},),
+    "linux-guide": (packages.VM,),
     "manual": (packages.VM,),
     "map-backup": (_REST_API,),
     "memory": (packages.BUILD, _named("tgt")),

@@ -38,10 +38,13 @@ mod tests {
 
     #[test]
     fn new_name_may_have_any_script_and_inner_spaces_but_nothing_invisible() {
-        for name in ["web1", "old disk", "it's \\ \"", "données", "e\u{301}", "ディスク", "डिस्क"] {
+        for name in ["web1", "old disk", "it's \\ \"", "données", "e\u{301}", "ディスク", "डिस्क"]
+        {
             assert_eq!(check_new_name("name", name), Ok(()));
         }
-        for c in "\t\u{a0}\u{ad}\u{200b}\u{200e}\u{202e}\u{2066}\u{3000}\u{3164}\u{fe0f}\u{feff}\u{e0041}".chars() {
+        for c in
+            "\t\u{a0}\u{ad}\u{200b}\u{200e}\u{202e}\u{2066}\u{3000}\u{3164}\u{fe0f}\u{feff}\u{e0041}".chars()
+        {
             assert!(check_new_name("name", &format!("a{c}b")).unwrap_err().text.is_ascii(), "{c:?}");
         }
         assert!(check_new_name("name", "a ").is_err() && check_new_name("name", " a").is_err());

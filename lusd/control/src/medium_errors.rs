@@ -32,7 +32,8 @@ impl MediumErrorMonitor {
     ) {
         let mut before = std::mem::take(&mut self.0);
         for (id, unit) in units {
-            let errors = unit.errors.count(SenseKey::MediumError) + unit.errors.count(SenseKey::HardwareError);
+            let errors =
+                unit.errors.count(SenseKey::MediumError) + unit.errors.count(SenseKey::HardwareError);
             let half_erased = is_half_erased(unit);
             let seen = before.remove(id).unwrap_or_default();
             if half_erased {

@@ -470,7 +470,8 @@ impl OptionSpec {
             Kind::AddressOrNone | Kind::IpOrNone if text.is_empty() => Ok(Value::Address(None)),
             Kind::IpOrNone => {
                 let address = Listen::parse(text, 0).filter(|address| address.port() == 0);
-                let form = BadValue::Form("an address without a port, such as 192.0.2.1 or [::], or a subnet");
+                let form =
+                    BadValue::Form("an address without a port, such as 192.0.2.1 or [::], or a subnet");
                 address.map(|address| Value::Address(Some(address))).ok_or(form)
             }
             Kind::AddressOrNone => {

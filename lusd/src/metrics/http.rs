@@ -82,7 +82,11 @@ fn listen(address: SocketAddr) -> io::Result<TcpListener> {
 
 /// Serves the output of `read` at `address` until the future is dropped. `read` runs on a blocking thread, so it may be
 /// slow.
-async fn run(address: SocketAddr, health_checks: Arc<HealthChecks>, read: impl Fn() -> String + Send + Sync + 'static) {
+async fn run(
+    address: SocketAddr,
+    health_checks: Arc<HealthChecks>,
+    read: impl Fn() -> String + Send + Sync + 'static,
+) {
     let listener = loop {
         match listen(address) {
             Ok(listener) => break listener,
