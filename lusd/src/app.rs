@@ -66,6 +66,7 @@ use crate::serving::DaemonState;
 mod connect;
 mod front_end;
 mod limits;
+mod map_copy;
 mod options;
 mod restore;
 pub mod retry;
@@ -545,6 +546,7 @@ async fn serve(registered: Registered, again: bool) -> anyhow::Result<Running> {
     running.plane.spawn(TaskKind::Monitor, ceph_options);
     running.serve_nvme(finder.clone());
     running.announce_location();
+    running.keep_map_copy();
     let announce = portals::follow(
         finder,
         store.clone(),
