@@ -70,7 +70,11 @@ def rename_host(world: World, choices: Choices) -> None:
     old = _other_host(world, choices, target)
     new = choices.one("new name", [name for name in world.other_hosts if name not in target.hosts])
     # The new name is refused if it knows another disk under one of the host's numbers.
-    if world.run("lus host rename", target.iqn, old, new, must=not target.view(old)).ok:
+    result = world.run("lus host rename", target.iqn, old, new, must=not target.view(old))
+    # That refusal comes first, so this confirmation covers only the old name's loss.
+    if "is connected to" in result.output and not result.ok:
+        result = world.must("lus host rename", target.iqn, old, new, REALLY)
+    if result.ok:
         target.hosts[new] = target.hosts.pop(old)
         check_login(world, target, old)
         check_login(world, target, new)
@@ -176,7 +180,7 @@ def restrict_addresses(world: World, choices: Choices) -> None:
     target = _target(world, choices)
     name = _other_host(world, choices, target)
     world.must("lus target allow", target.iqn, *choices.one("rule", (["--off"], ["0.0.0.0/0", "::/0"])))
-    world.must("lus host allow", target.iqn, name, OTHER_NETWORK)
+    world.must("lus host allow", target.iqn, name, OTHER_NETWORK, REALLY)
     initiator = world.initiators[target.iqn, name]
     qa.await_true(f"{initiator} is locked out", lambda: not initiator.is_logged_in() and not initiator.may_log_in(target.secret_of(name)), 30)
     world.must("lus host allow", target.iqn, name, "--off")

@@ -165,7 +165,7 @@ CAUSES = (
     Cause("LUS_NVME_HOST_NO_EVENTS", "a host sends no event request", "qa/checks/nvme-admin", "host_ignores_pings"),
     Cause("LUS_TLS_HOP_UNENCRYPTED", "the default connection modes", "qa/checks/nvme-admin", "tls_key_stays_secret"),
     Cause("LUS_TLS_HOP_UNENCRYPTED", "ms_client_mode changes at run time", "qa/checks/withdrawn-keys", "hop_becomes_plain"),
-    Cause("LUS_WITHDRAWN_KEY_IN_USE", "a dropped TLS key", "qa/checks/withdrawn-keys", "tls"),
+    Cause("LUS_WITHDRAWN_KEY_IN_USE", "a removed TLS key", "qa/checks/withdrawn-keys", "tls"),
     Cause("LUS_WITHDRAWN_KEY_IN_USE", "a first CHAP secret", "qa/checks/withdrawn-keys", "chap"),
     Cause("LUS_TLS_KEY_MISSING", "a restore without the secrets file", "qa/checks/nvme-admin", "tls_key_is_lost"),
     Cause("LUS_LUN_HIGH", "239 disks in one target", DISKS, "many_luns"),

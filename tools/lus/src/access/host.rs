@@ -1,7 +1,7 @@
 //! `lus host`: manages the initiators that may log in to a target.
 
 pub(crate) mod authentication;
-mod connections;
+pub(super) mod connections;
 pub(crate) mod group;
 mod list;
 mod paths;
@@ -23,6 +23,7 @@ use crate::access::host::authentication::KnownSecrets;
 use crate::access::host::group::GroupCommand;
 use crate::access::host::portals::PortalArgs;
 pub(crate) use crate::access::host::portals::format_networks;
+use crate::access::impact;
 use crate::access::tls::HostTls;
 use crate::cli::error::{Failure, Result};
 use crate::cli::limits::LimitArgs;
@@ -43,7 +44,8 @@ const RM_EXAMPLES: &str = "\
 Examples:
     lus host rm iqn.2026-11.com.example:store iqn.1994-05.com.redhat:web1
 
-With --yes-i-really-mean-it, LUNs that are mapped only to this host are unmapped too. The host's CHAP secrets or NVMe keys, and its TLS requirement, are always removed.
+The command needs --yes-i-really-mean-it if the host is connected and has a disk, or if it has LUNs, a secret or a key of its \
+own, which are removed too. It is refused if an open target would leave the host a disk, unless you pass --keep-access.
 
 A connected NVMe host keeps its mounts if it gets its access, its key and its disks back within a minute.";
 
@@ -112,6 +114,9 @@ pub(crate) enum HostCommand {
         /// IQN or NQN of the host
         #[arg(value_name = "INITIATOR_IQN")]
         initiator: Iqn,
+        /// In an open target, accept that the name keeps the disks that are mapped for all hosts
+        #[arg(long)]
+        keep_access: bool,
         #[command(flatten)]
         really: Really,
     },
@@ -124,6 +129,9 @@ pub(crate) enum HostCommand {
         /// IQN or NQN of the host
         #[arg(value_name = "INITIATOR_IQN")]
         initiator: Iqn,
+        /// In an open target, accept that the name keeps the disks that are mapped for all hosts
+        #[arg(long)]
+        keep_access: bool,
         #[command(flatten)]
         to: rename::NewName,
     },
@@ -239,7 +247,11 @@ impl HostCommand {
     pub(crate) async fn run(&self, session: &Session) -> Result<Reply> {
         match self {
             Self::Add { target, hosts } => add(session, target, hosts).await,
-            Self::Rm { target, initiator, really } => {
+            Self::Rm { target, initiator, really, .. } => {
+                let gone = Subject::Host(target.clone(), initiator.clone());
+                if !really.yes {
+                    confirm_removal(session, target, initiator).await?;
+                }
                 let before = session.map_if_any().await?;
                 let had_tls = before.is_some_and(|map| map.host(target, initiator).is_some_and(|it| it.tls));
                 let changed = session
@@ -255,10 +267,9 @@ impl HostCommand {
                 if drops_tls {
                     reply = reply.note("its TLS requirement is removed too; after lus host add, the host connects in plain text");
                 }
-                let gone = Subject::Host(target.clone(), initiator.clone());
                 Ok(auth::purge_credentials(session, &gone, reply).await)
             }
-            Self::Rename { target, initiator, to } => to.give(session, target, initiator).await,
+            Self::Rename { target, initiator, to, .. } => to.give(session, target, initiator).await,
             Self::Limit { target, initiator, limits } => {
                 let wanted = limits.requested()?;
                 let limit =
@@ -286,6 +297,20 @@ impl HostCommand {
             Self::Auth(command) => command.run(session).await,
         }
     }
+}
+
+/// Fails with all that the removal of a host would take from it: the disks that it uses or has for itself, and its keys.
+async fn confirm_removal(session: &Session, target: &Iqn, host: &Iqn) -> Result<()> {
+    let Some(map) = session.map_if_any().await?.filter(|map| map.host(target, host).is_some()) else {
+        return Ok(());
+    };
+    let remove = |map: &_, origin: &_| change::host::remove(map, origin, target, host, true);
+    let risks = [
+        impact::check_disruption(session, false, remove).await.err(),
+        change::host::remove(&map, &session.store().origin(), target, host, false).err().map(Failure::from),
+        auth::check_no_keys(session, &Subject::Host(target.clone(), host.clone())).await.err(),
+    ];
+    Failure::all(risks.into_iter().flatten(), "")
 }
 
 /// Deletes the stored logins of a host. An unmapped LUN stays reserved while a logged-in host may have a stale device

@@ -39,7 +39,10 @@ pub(super) async fn client(
         )));
     }
     side_effects::check_host_removal(session, &target, &initiator, fields).await?;
-    Ok(HostCommand::Rm { target, initiator, really: Really { yes: true } }.run(session).await?.into())
+    Ok(HostCommand::Rm { target, initiator, keep_access: true, really: Really { yes: true } }
+        .run(session)
+        .await?
+        .into())
 }
 
 /// Names the disks that every listed host of `target` gets. In ceph-iscsi a new host has none, so its clients expect none.

@@ -30,7 +30,7 @@ use super::limit::{Dependency, RADOS_REQUESTS_MAX, RequestLimiter};
 use super::request::{Fields, Method, parts};
 use super::response::ApiResponse;
 use super::{cinder, gwcli};
-use crate::cli::error::{Failure, Result};
+use crate::cli::error::{Failure, Kind, Result};
 use crate::cli::output::print_stderr;
 use crate::cli::text;
 use crate::cluster::session::Session;
@@ -328,11 +328,19 @@ async fn execute(
             }
             let session = Arc::new(shared.session.for_request(super::side_effects::guard(fields, is_cinder)));
             let done = routed.execute(&session, fields).await;
-            if done.is_ok() && routed.method == Method::Delete {
+            let has_ended = done.as_ref().err().is_none_or(|failure| failure.kind == Kind::Absent);
+            // A client that repeats a revocation finds nothing to change.
+            let revokes = routed.method == Method::Delete
+                || matches!(fields.non_empty("action"), Some("remove" | "enable_acl"));
+            if has_ended && revokes {
                 session.confirm_earlier_changes().await;
             }
-            let answer = done.unwrap_or_else(|failure| ApiResponse::failed(routed.method, &failure));
-            answer.with_warning(session.unconfirmed_warning())
+            let mut answer = done.unwrap_or_else(|failure| ApiResponse::failed(routed.method, &failure));
+            let warning = session.unconfirmed_warning();
+            if has_ended && warning.is_some() {
+                answer.status = StatusCode::SERVICE_UNAVAILABLE;
+            }
+            answer.with_warning(warning)
         }
         Err(refused) => refused,
     };

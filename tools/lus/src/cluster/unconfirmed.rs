@@ -1,7 +1,7 @@
 //! The daemons that have not confirmed the end of access that a command or an API request has ordered.
 //!
 //! [`Session`](super::session::Session) asks the daemons after each change of the map that ends access, and after each
-//! change of the secrets. The caller of the command adds the warning, so no command handles confirmations itself.
+//! change of the secrets. The caller of the command makes it fail, so no command handles confirmations itself.
 
 use std::collections::BTreeSet;
 
@@ -31,8 +31,12 @@ impl Unconfirmed {
         self.map.is_some() || self.secrets.is_some()
     }
 
+    pub(super) fn daemons(&self) -> BTreeSet<DaemonId> {
+        self.map.iter().chain(&self.secrets).flatten().cloned().collect()
+    }
+
     pub(super) fn warning(&self) -> Option<String> {
-        let daemons: BTreeSet<&DaemonId> = self.map.iter().chain(&self.secrets).flatten().collect();
+        let daemons = self.daemons();
         (!daemons.is_empty()).then(|| {
             let names = first_few(daemons.iter().map(|id| format!("lus.{id}")));
             format!("{names} did not acknowledge it yet, so hosts may still have their previous access")

@@ -279,7 +279,6 @@ impl RestoreArgs {
         let (epoch, said) = (map.epoch(), summary(&map));
         warnings.extend(crate::access::host::registrations::changed_by_restore(there.map, &map));
         warnings.extend(access::remember(session, there.map, &backup, &map).await);
-        // A restore restarts the daemons. One that answers now is waited for, also while it has no watch.
         let alive: BTreeSet<_> =
             store.probe_daemons().await.map(|probe| probe.present.into_iter().collect()).unwrap_or_default();
         let has_daemons = reported.is_some() || !alive.is_empty();
@@ -302,7 +301,7 @@ impl RestoreArgs {
         // A daemon that misses the notify picks up the new map on its next poll.
         let _ = tokio::join!(
             notified.finished(),
-            session.confirm(epoch, &map, alive),
+            session.confirm(epoch, &map),
             ended_luns::remove(session, &map, &luns.begun)
         );
         if was_lost {

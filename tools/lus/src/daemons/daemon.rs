@@ -84,6 +84,9 @@ pub(crate) enum DaemonCommand {
         /// IDs of the daemons that would be stopped together, such as `a` or `lus.a`
         #[arg(value_name = "ID", value_parser = daemon_id, required = true)]
         daemons: Vec<DaemonId>,
+        /// Agree even if a host would lose its last path, or I/O hangs in Ceph
+        #[arg(long = "yes-i-really-mean-it")]
+        may_stall: bool,
     },
     /// Mark a daemon in, so that logical units can be assigned to it
     #[command(after_long_help = IN_EXAMPLES)]
@@ -129,7 +132,7 @@ impl DaemonCommand {
             Self::Auth { daemon, pools, output } => {
                 auth::run(session, daemon, pools, output.as_deref()).await
             }
-            Self::OkToStop { daemons } => stop::run(session, daemons).await,
+            Self::OkToStop { daemons, may_stall } => stop::run(session, daemons, *may_stall).await,
             Self::In { daemon } => mark(session, daemon, false).await,
             Self::Out { daemon } => mark(session, daemon, true).await,
             Self::Drain { daemon } => drain(session, daemon).await,

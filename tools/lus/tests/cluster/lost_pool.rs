@@ -300,7 +300,7 @@ fn number_that_the_backup_has_in_quarantine_is_held_after_a_loss() {
     let mut site = Site::new();
     site.log_in();
     let old = site.mapped("old", TARGET, "--lun 0");
-    site.run(&format!("lun unmap {TARGET} {old}"));
+    site.f.lus(&format!("lun unmap {TARGET} {old}")).unconfirmed();
     site.back_up("nightly");
     site.lose_map();
     site.restore("nightly");

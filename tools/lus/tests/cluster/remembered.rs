@@ -158,7 +158,7 @@ fn restore_stops_at_each_risk_that_is_not_confirmed() {
     run(
         &f,
         &format!(
-            "target create {TARGET}; host add {host}; host auth set {host}; map backup {file}; {restore}; host rm {host}"
+            "target create {TARGET}; host add {host}; host auth set {host}; map backup {file}; {restore}; host rm {host} --yes-i-really-mean-it"
         ),
     );
     for more in ["", ",wider-access", ",withdrawn-keys"] {

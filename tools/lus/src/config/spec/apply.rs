@@ -248,6 +248,7 @@ impl ApplyArgs {
                 && let Some(size) = disk.growth(block_size, current).map_err(|error| self.failure(error))?
             {
                 if let Match::Existing(_, lu) = found {
+                    disks.check_changeable(&name).map_err(|error| self.failure(error))?;
                     declared::check_operation(session, map, lu, Operation::Grow).await.map_err(at)?;
                 }
                 let details = format!("size {} -> {}", exact_size(current), exact_size(size));

@@ -52,7 +52,7 @@ pub(crate) struct ApplyArgs {
     /// Check the nodes and show the steps, but change nothing
     #[arg(long)]
     dry_run: bool,
-    /// Allow restarting the only gateway or an unresponsive one, and removing gateways that have a host's last path
+    /// Allow restarting the only gateway or an unresponsive one, and stopping gateways that have a host's last path
     #[arg(long)]
     yes_i_really_mean_it: bool,
     #[command(flatten)]
