@@ -31,6 +31,7 @@ EXTRA: dict[str, tuple[Group, ...]] = {
     "admin-model": (_REST_API,),
     "ansible": (*_SYSTEM, _named("ansible-core", "openssh-client")),
     "api": (packages.DASHBOARD, packages.VENV, _REST_API),
+    "api-edits": (_REST_API,),
     "arm64": (*_SYSTEM, packages.BUILD, cross.PACKAGES),
     "cephadm": (*_SYSTEM, packages.BUILD),
     "container-build": (_named("mmdebstrap"), {"podman": "podman", "crun": "crun"}),

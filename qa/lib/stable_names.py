@@ -18,6 +18,8 @@ CHANGED = {
     # Both values mean encryption. CHANGELOG.md says so.
     "default lusd lus_peer_mode = `ceph`": "default lusd lus_peer_mode = `secure`",
 }
+# The REST API now refuses the edits that raised this check. CHANGELOG.md says so.
+NEVER_RAISED = {"health LUS_RESTRICTION_DROPPED"}
 
 
 def of_source(root: pathlib.Path) -> set[str]:
@@ -51,4 +53,4 @@ def of_metrics(scrape: str) -> set[str]:
 
 
 def released() -> set[str]:
-    return {CHANGED.get(line, line) for path in SAVED.glob("*.txt") for line in path.read_text().splitlines()}
+    return {CHANGED.get(line, line) for path in SAVED.glob("*.txt") for line in path.read_text().splitlines()} - NEVER_RAISED

@@ -256,10 +256,6 @@ codes! {
         "a connection began with a CHAP secret or NVMe key that is no longer valid, or before its host needed one. It \
          keeps its access, and its host may be refused at the next login", "give the host its current key, and log its paths out \
          and in one at a time; then end the remaining connections with lus host disconnect TARGET HOST --withdrawn";
-    RestrictionDropped "LUS_RESTRICTION_DROPPED" Warn, "1 restriction may have been dropped", "{} restrictions may have been dropped",
-        "a client of the REST API, such as the Dashboard or gwcli, has removed a restricted host, group, target or LUN, or a \
-         disk with a snapshot schedule. If that was part of a rename or another edit, the new one lacks the restriction or \
-         schedule", "set it again if it should apply; then run lus restriction ack. Rename hosts with lus host rename";
     HostRefused "LUS_HOST_REFUSED" Warn, "1 login is refused repeatedly", "{} logins are refused repeatedly",
         "a host's logins are refused repeatedly: its CHAP secret or NVMe key is wrong, it was not added to the target, its \
          address is not allowed, or the target no longer exists", "see lus health detail for the cause \

@@ -33,7 +33,6 @@ mod logins;
 #[cfg(any(test, feature = "memory"))]
 pub mod memory;
 mod mutes;
-mod notices;
 mod objects;
 mod peers;
 mod probe;
@@ -59,7 +58,6 @@ pub use event_archive::ARCHIVED_MAX;
 pub use hazard::describe_hazard;
 pub use lease::{Acquisition, LeaseSnapshot, Renewal};
 pub use logins::LoginStore;
-pub use notices::Notice;
 pub use objects::{
     Acknowledge, Boxed, NotifyReply, ObjectEvent, ObjectWatch, Objects, OmapRange, Read, ReadReply, Write,
 };

@@ -9,7 +9,7 @@ from admin_model.action import action
 from admin_model.choice import Choices, NotApplicable
 from admin_model.model import Disk, Host, Snapshot, State, Target, difference, stamp
 from admin_model.verify import fill
-from admin_model.world import DATA_LOSS, DISKS_MAX, REALLY, World
+from admin_model.world import CONFIRMED, DATA_LOSS, DISKS_MAX, REALLY, World
 
 # Small objects, copied one at a time, make a flatten or a migration last long enough for another command to meet it.
 OBJECT_SIZES = {"16K": 6, "64K": 2, "1M": 1}
@@ -327,7 +327,7 @@ def unmap_everywhere(world: World, disk: Disk) -> None:
             if mapping.pop(disk.key, None) is not None:
                 world.must("lus lun unmap", target.iqn, disk.name, *scope)
         if target.reserved.pop(disk.key, None) is not None:
-            world.must("DELETE targetlun", target.iqn, f"disk={disk.name}")
+            world.must("DELETE targetlun", target.iqn, f"disk={disk.name}", CONFIRMED)
 
 
 @action("disks", 1, overlaps=True)
@@ -337,7 +337,7 @@ def detach(world: World, choices: Choices) -> None:
     must = not world.model.is_member(disk)
     if must and choices.chance("rest", 0.4) and world.is_idle(disk):
         unmap_everywhere(world, disk)
-        done = world.on_image(disk, "DELETE disk", disk.name, "preserve_image=true")
+        done = world.on_image(disk, "DELETE disk", disk.name, "preserve_image=true", CONFIRMED)
     else:
         done = world.on_image(disk, "lus lu rm", disk.name, "--keep-image", REALLY, must=must)
     if done:

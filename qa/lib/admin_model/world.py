@@ -18,8 +18,12 @@ from initiator import Initiator
 
 REALLY = "--yes-i-really-mean-it"
 DATA_LOSS = ("--confirm", "data-loss")
+CONFIRMED = "yes_i_really_mean_it=true"
 # The commands and requests whose result depends on remembered restrictions.
-REMEMBERING = {"lus apply", "lus import", *(f"PUT {route}" for route in ("target", "targetauth", "targetlun", "client", "clientlun", "hostgroup", "disk"))}
+REMEMBERING = {
+    *(f"lus {it}" for it in ("apply", "import", "target create", "host add", "host rename", "host group add", "lun map", "lu add", "lu restore")),
+    *(f"PUT {route}" for route in ("target", "targetauth", "targetlun", "client", "clientlun", "hostgroup", "disk")),
+}
 DISKS_MAX = 6
 NQN = "nqn.2026-11.io.lus"
 

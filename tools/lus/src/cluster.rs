@@ -5,7 +5,6 @@ pub(crate) mod caps;
 pub(crate) mod commit;
 pub(crate) mod daemon_reports;
 pub(crate) mod daemons;
-pub(crate) mod dropped;
 pub(crate) mod ended_luns;
 pub(crate) mod facts;
 pub(crate) mod image;

@@ -637,8 +637,7 @@ async fn list_with(
             Subject::Target(name) | Subject::Host(_, name) => name.to_string(),
         };
         let own = own_name(chap).unwrap_or_else(|| "-".to_owned());
-        let changed =
-            if chap.is_lock() { "locked by a restore".to_owned() } else { chap.changed.to_string() };
+        let changed = if chap.is_lock() { "locked".to_owned() } else { chap.changed.to_string() };
         let mut row = vec![
             name,
             chap.initiator.name().to_owned(),

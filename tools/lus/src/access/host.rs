@@ -45,7 +45,8 @@ Examples:
     lus host rm iqn.2026-11.com.example:store iqn.1994-05.com.redhat:web1
 
 The command needs --yes-i-really-mean-it if the host is connected and has a disk, or if it has LUNs, a secret or a key of its \
-own, which are removed too. It is refused if an open target would leave the host a disk, unless you pass --keep-access.
+own, which are removed too. It is refused if an open target would leave the host a disk, unless you pass --keep-access. \
+If you add the host again, it gets its restrictions back, and needs a new secret or key if it had one.
 
 A connected NVMe host keeps its mounts if it gets its access, its key and its disks back within a minute.";
 
@@ -252,20 +253,13 @@ impl HostCommand {
                 if !really.yes {
                     confirm_removal(session, target, initiator).await?;
                 }
-                let before = session.map_if_any().await?;
-                let had_tls = before.is_some_and(|map| map.host(target, initiator).is_some_and(|it| it.tls));
                 let changed = session
                     .change(|map, origin| change::host::remove(map, origin, target, initiator, really.yes))
                     .await?;
-                // On an open target, the change has named the requirement among the protections that it ends.
-                let drops_tls = had_tls && !changed.map.admits(target, initiator);
                 let is_admitted = changed.map.admits(target, initiator);
                 let mut reply = changed.into_reply();
                 if is_admitted {
                     reply = reply.note("the target is open, so the host can still log in and use the disks that are mapped for all hosts");
-                }
-                if drops_tls {
-                    reply = reply.note("its TLS requirement is removed too; after lus host add, the host connects in plain text");
                 }
                 Ok(auth::purge_credentials(session, &gone, reply).await)
             }

@@ -17,6 +17,7 @@ use lusd_ceph::Errno;
 use crate::access::impact;
 use crate::cli::error::{Failure, Result};
 use crate::cli::output::{Reply, first_few};
+use crate::cluster::commit::OnEnd;
 use crate::cluster::session::Session;
 
 /// An unmapped LUN cannot be reused until the daemons have reported which hosts are logged in. This is how long to wait
@@ -36,7 +37,8 @@ Examples:
 
 Without --lun, the logical unit gets its previous LUN, or else the lowest LUN that is neither in use nor reserved. By \
 default all hosts of the target see it. --host maps it to one host, and --group to all current and future members of a host group \
-(lus host group). --read-only rejects writes through this mapping only; to reject writes from all hosts, use lus lu access.
+(lus host group). --read-only rejects writes through this mapping only; to reject writes from all hosts, use lus lu access. \
+A mapping that was read-only when it was removed returns read-only, unless you pass --replace.
 
 --replace changes the hosts or the access of a mapping, and keeps its LUN. Hosts that keep the disk are not interrupted. If another \
 host of a replaced mapping would lose the disk, or a connected host its LUN, the command needs --yes-i-really-mean-it.
@@ -181,15 +183,19 @@ impl LunCommand {
                     }
                     impact::check_disruption(session, false, replace).await?;
                 }
-                let changed = session.change(|map, origin| match *replace || remap.affects_no_host(map) {
-                    true => remap.replace(map, origin, add),
-                    false => {
-                        let common = change::lun::common_lun(map, target, lu, shared_with, logins);
-                        let shared =
-                            common.filter(|_| lun.is_none()).and_then(|it| add(map, origin, Some(it)).ok());
-                        shared.map_or_else(|| add(map, origin, *lun), Ok)
-                    }
-                });
+                // `--replace` states the mode, also in place of a remembered one.
+                let on_end = if *replace { OnEnd::Name } else { OnEnd::Reinstate };
+                let changed =
+                    session.change_with(on_end, |map, origin| match *replace || remap.affects_no_host(map) {
+                        true => remap.replace(map, origin, add),
+                        false => {
+                            let common = change::lun::common_lun(map, target, lu, shared_with, logins);
+                            let shared = common
+                                .filter(|_| lun.is_none())
+                                .and_then(|it| add(map, origin, Some(it)).ok());
+                            shared.map_or_else(|| add(map, origin, *lun), Ok)
+                        }
+                    });
                 let changed = changed.await?;
                 let numbers = shared_with.iter().flat_map(|host| changed.map.view(target, host));
                 let numbers =

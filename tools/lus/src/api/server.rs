@@ -208,12 +208,13 @@ async fn handle_request(
         Ok(taken) => taken,
         Err(answer) => return answer,
     };
+    fields.is_from_cinder = is_cinder;
     if is_cinder && shared.reuse_luns {
         fields.set_default(cinder::REUSE_LUNS, "true");
     }
     // Run in a separate task, so that a broken connection cannot cancel a change halfway.
     let work = tokio::spawn(async move {
-        let mut answer = execute(&shared, &routed, &fields, peer, is_cinder).await;
+        let mut answer = execute(&shared, &routed, &fields, peer).await;
         if is_gwcli && routed.method == Method::Get && answer.status == StatusCode::OK {
             gwcli::adapt(routed.call, &mut answer.json);
         }
@@ -314,19 +315,13 @@ async fn discard_body(body: &mut Incoming) {
 
 /// Executes a request once the concurrency limiter admits it, and logs it unless it is a GET. Forms are never logged,
 /// because they contain secrets.
-async fn execute(
-    shared: &Shared,
-    routed: &RoutedRequest,
-    fields: &Fields,
-    peer: IpAddr,
-    is_cinder: bool,
-) -> ApiResponse {
+async fn execute(shared: &Shared, routed: &RoutedRequest, fields: &Fields, peer: IpAddr) -> ApiResponse {
     let answer = match shared.limiter.acquire(routed.dependency(), QUEUE_TIMEOUT).await {
         Ok(_turn) => {
             if routed.dependency() != Dependency::Nothing {
                 shared.session.follow_restore().await;
             }
-            let session = Arc::new(shared.session.for_request(super::side_effects::guard(fields, is_cinder)));
+            let session = Arc::new(shared.session.for_request(super::side_effects::guard(fields)));
             let done = routed.execute(&session, fields).await;
             let has_ended = done.as_ref().err().is_none_or(|failure| failure.kind == Kind::Absent);
             // A client that repeats a revocation finds nothing to change.

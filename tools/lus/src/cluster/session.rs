@@ -145,7 +145,7 @@ impl Session {
                     options: options(global),
                     claimed: None,
                     unconfirmed: Arc::default(),
-                    on_end: OnEnd::Name,
+                    on_end: OnEnd::Reinstate,
                     commit_turn: Arc::new(tokio::sync::Semaphore::new(1)),
                 })
             }
@@ -422,6 +422,13 @@ impl Session {
             }
             error => error.into(),
         })
+    }
+
+    /// Creates the object of the remembered restrictions, which a full pool would refuse later. Reports a failure.
+    pub(crate) async fn create_remembered(&self) {
+        if let Err(error) = self.store.create_remembered().await {
+            print_stderr(format_args!("restrictions may not be remembered: {error}"));
+        }
     }
 
     /// Names the daemons that have not confirmed this session's changes, if there are any.

@@ -178,7 +178,7 @@ impl ImportArgs {
         let mut warning = self.confirm(&plan, &ends, returning.flatten())?;
         ends.retain(|it| !it.restriction.denies());
         warning.extend(protection::warning(&ends, &map, &next));
-        warning.extend(protection::kept(&limits, &next));
+        warning.extend(protection::kept(&limits));
         let report = |reply| warning.iter().fold(add_notes(reply, &plan), Reply::note);
         let content = format!(
             "{}, {}, {}, {}",

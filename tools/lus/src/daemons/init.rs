@@ -130,6 +130,7 @@ pub(crate) async fn run(global: &Global, args: &InitArgs) -> Result<Reply> {
     };
     let protected = async {
         let reply = reply?;
+        session.create_remembered().await;
         Ok(super::thread_option::store(&session, &*session.map().await?, reply).await)
     };
     let reply: Result<Reply> = protected.await;

@@ -56,7 +56,7 @@ fn restore_without_the_secrets_file_locks_hosts_out_until_the_file_is_back() {
         assert!(run(&f, &format!("map restore {file} {YES}")).contains(WEB));
         assert!(credentials().iter().all(Chap::is_lock));
         assert_eq!(required(&f, TARGET, Some(PLAIN)).is_some(), *file == old);
-        assert!(f.lus(&format!("host auth ls {TARGET}")).data().contains("locked by a restore"));
+        assert!(f.lus(&format!("host auth ls {TARGET}")).data().contains("locked"));
         let said = run(&f, &format!("map restore {whole} {YES}"));
         assert_eq!(said.contains(&format!("by an earlier restore: host '{PLAIN}'")), *file == old, "{said}");
         assert_eq!(credentials(), original);

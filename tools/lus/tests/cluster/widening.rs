@@ -59,7 +59,10 @@ fn stored_keys_stand_in_for_a_lost_map() {
     fs::write(&spec, "targets: [{name: nqn.s, hosts: [nqn.h]}]\n").unwrap();
     assert!(f.lus(&format!("apply -i {spec}")).failure(1).contains(ENDS_TLS));
     assert!(run(&f, &format!("map restore {new}")).contains("revoke it again"));
-    assert!(run(&f, &format!("host rm nqn.s nqn.h {YES}")).contains("TLS requirement is removed"));
+    assert!(
+        run(&f, &format!("host rm nqn.s nqn.h {YES}; host add nqn.s nqn.h"))
+            .contains("keeps the TLS requirement")
+    );
 }
 
 #[test]

@@ -96,11 +96,9 @@ impl NewName {
             session.change_secrets(|stored| self.copy_keys(stored, target, old, session.now())).await?;
             session.await_secrets_on_old_daemons(&map).await?;
         }
-        let (access, mut evicted) = (lus_map::access::Access::new(&map, secrets.as_ref()), 0);
-        let copied = session
-            .store()
-            .edit_remembered(|all| evicted = all.copy_mappings(&access, target, (old, new)))
-            .await;
+        let mut evicted = 0;
+        let copied =
+            session.store().edit_remembered(|all| evicted = all.copy_mappings(target, (old, new))).await;
         let changed = match session.change(rename).await {
             Ok(changed) => changed,
             Err(failure) => {

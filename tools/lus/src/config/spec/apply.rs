@@ -141,7 +141,7 @@ impl ApplyArgs {
         let mut notes: Vec<String> =
             found.notes.drain(..).chain(plan.notes).chain(risks.messages()).collect();
         notes.extend(protection::warning(&asked, &map, &after));
-        notes.extend(protection::kept(limits.iter().chain(locked), &after));
+        notes.extend(protection::kept(limits.iter().chain(locked)));
         notes.extend((!locked.is_empty()).then(|| LOCK_NOTE.to_owned()));
         let secured = KnownSecrets::Read(Some(secrets.applied_to(stored.as_ref())?));
         notes.extend(missing_secrets(&spec, (&map, &after), &secured));
