@@ -119,7 +119,7 @@ ROWS = (
     Row("host rename TARGET WRITER WRITER-new", ASKS, "would lose DISK (LUN 5)"),
     Row("host limit TARGET WRITER --iops 1000", after="host limit TARGET WRITER --off"),
     Row("host register-by-name TARGET IDLE on", after="host register-by-name TARGET IDLE off"),
-    Row("host forget TARGET WRITER", ASKS, "WRITER"),
+    Row("host forget TARGET WRITER SURE", REFUSES, "WRITER"),
     Row("host disconnect TARGET --withdrawn"),
     Row("host allow TARGET WRITER 127.9.9.9", ASKS, "last path to DISK"),
     Row("host portals TARGET WRITER PORTAL-B", ASKS, "last path to DISK"),
@@ -166,7 +166,7 @@ EXEMPT = {
     "daemon auth": "changes only a cephx user",
     "host test": "changes only its own scratch disk",
     "import": "only adds",
-    "restriction ack": "only ends a health warning",
+    "restriction ack": "does nothing",
     "api": "qa/checks/api has its routes",
 }
 

@@ -102,7 +102,7 @@ def apply_lun(world: World, choices: Choices) -> None:
     entry["luns"] = [lun for lun in entry.get("luns", []) if lun["disk"] != disk.name]
     if disk.key in target.disks:
         world.writer.unmount(disk)
-        _apply(world, spec, "--prune", changes=True)
+        _apply(world, spec, "--prune", "--confirm", "disruption", changes=True)
         del target.disks[disk.key]
         return
     read_only, number = choices.chance("read-only", 0.25), choices.one("number", (None, 0, 1, 2))

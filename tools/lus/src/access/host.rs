@@ -90,8 +90,8 @@ Examples:
     lus host forget iqn.2026-11.com.example:store '*' --yes-i-really-mean-it
 
 A host may keep the device of an unmapped LUN, so LUS reuses the LUN only after that host has logged out, which a dead host never \
-does. This command frees the LUNs that are reserved only for the given host. Use it only if the host is permanently \
-gone or has deleted its old devices: otherwise the host could write data meant for an old disk to a new one.";
+does. This command frees the LUNs that are reserved only for the given host. It refuses a connected host. Use it only if the host is \
+permanently gone: one that returns with its old devices could write data meant for an old disk to a new one.";
 
 /// Subcommands of `lus host`.
 #[derive(Debug, Subcommand)]
@@ -311,6 +311,17 @@ async fn confirm_removal(session: &Session, target: &Iqn, host: &Iqn) -> Result<
 /// for it, so this also frees the LUNs that no other host keeps reserved.
 async fn forget(session: &Session, target: &Iqn, initiator: &str, really: bool) -> Result<Reply> {
     let initiator = Iqn::normalize(initiator);
+    // A daemon records a login again only after all sessions of its host have ended.
+    let mut connected = impact::connected_names(session, target).await?;
+    connected.retain(|name| initiator == "*" || initiator == name.as_str());
+    if !connected.is_empty() {
+        let why = format!(
+            "these hosts are connected, and could write to a disk that gets one of their old LUNs: {}; log them \
+             out, or name only hosts that are gone",
+            first_few(connected.into_iter())
+        );
+        return Err(Failure::new(Errno::EBUSY, why));
+    }
     let logins = session.logins(std::slice::from_ref(target)).await?;
     let is_match = |login: &&Login| initiator == "*" || login.initiator == initiator;
     let matching: Vec<&Login> = logins.for_target(target).filter(is_match).collect();

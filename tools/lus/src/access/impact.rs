@@ -258,19 +258,28 @@ pub(crate) async fn check_disruption(
         return Ok(());
     }
     let Some((before, after)) = try_out(session, intent).await? else { return Ok(()) };
-    let hosts = connected(session, &before, Scope::All).await;
-    let lost =
-        [losses::without_disks(&before, &after, &hosts), losses::without_paths(&before, &after, &hosts)];
-    let risks = losses::limited(lost.concat()).into_iter().map(|why| Failure::new(Errno::EBUSY, why));
+    let risks =
+        disruptions(session, &before, &after).await.into_iter().map(|why| Failure::new(Errno::EBUSY, why));
     Failure::all(
         risks,
         "\nnothing was changed; unmount those disks and log the hosts out, or pass --yes-i-really-mean-it",
     )
 }
 
-/// Describes each connected host that would lose its last path if the map `before` became `after`.
-pub(crate) async fn last_paths(session: &Session, before: &LusMap, after: &LusMap) -> Vec<String> {
-    losses::limited(losses::without_paths(before, after, &connected(session, before, Scope::All).await))
+/// Describes each connected host that would lose a disk or its last path if the map `before` became `after`.
+pub(crate) async fn disruptions(session: &Session, before: &LusMap, after: &LusMap) -> Vec<String> {
+    let hosts = connected(session, before, Scope::All).await;
+    let lost = [losses::without_disks(before, after, &hosts), losses::without_paths(before, after, &hosts)];
+    losses::limited(lost.concat())
+}
+
+/// Returns the names of the hosts that `target` admits, and that have a session with a daemon that is up.
+pub(crate) async fn connected_names(session: &Session, target: &Iqn) -> Result<BTreeSet<String>> {
+    let Some(map) = session.map_if_any().await? else { return Ok(BTreeSet::new()) };
+    let is_open = map.target(target).is_some_and(|it| it.open);
+    let is_admitted = |name: &String| is_open || map.hosts(target).any(|it| it.initiator.as_str() == name);
+    let hosts = connected(session, &map, Scope::Access(target, None)).await;
+    Ok(hosts.into_iter().map(|live| live.initiator).filter(is_admitted).collect())
 }
 
 /// Describes what connected hosts would lose if the map `before` became `after`.

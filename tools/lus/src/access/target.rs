@@ -35,7 +35,7 @@ const RM_EXAMPLES: &str = "\
 Examples:
     lus target rm iqn.2026-11.com.example:store
 
-With --yes-i-really-mean-it, the target's hosts and LUN mappings are removed too. The logical units are kept.";
+With --yes-i-really-mean-it, the target's hosts, secrets and LUN mappings are removed too. The logical units are kept.";
 
 const COPY_EXAMPLES: &str = "\
 Examples:

@@ -44,7 +44,7 @@ Exit codes that scripts may need to distinguish:
 | 2 | ENOENT | no such target, host, logical unit, daemon, image, pool or epoch; or the LUS pool does not exist |
 | 4 | EINTR | a migration, a snapshot rollback or a host test was interrupted; after an interrupted rollback, the disk is not served |
 | 5 | EIO | Ceph or a stored object gave an unexpected result, or the output could not be written; a host has failed `lus host test` |
-| 11 | EAGAIN | a concurrent change interfered, or a group snapshot could not be taken in time; a daemon has not acknowledged that access has ended; repeat the command |
+| 11 | EAGAIN | a concurrent change interfered, or a group snapshot could not be taken in time: repeat the command; a daemon has not acknowledged that access has ended: repeat `lus status --require-ack` |
 | 13 | EACCES | this client or the daemons lack the required cephx capabilities |
 | 16 | EBUSY | [another operation](operations.md#commands-that-overlap) conflicts with the command; the disk is mapped, pinned or locked by another client; the target, host or group to remove is in use; a connected host would be cut off; a host writes to the disk to roll back; the daemon is still up, or no other daemon can take over its disks; an upgrade is in progress |
 | 17 | EEXIST | the object exists, and has older data or different settings, or `--fail-if-exists` was given; the LUN, WWN or serial number is already in use |

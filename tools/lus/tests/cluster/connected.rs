@@ -76,11 +76,7 @@ fn mapping_is_replaced_in_one_epoch_and_keeps_its_lun() {
     assert_eq!(f.lus("lun ls nqn.s -f json").json(), expected);
     assert!(!f.lus("lun ls nqn.s").stderr.contains("kept free"));
     assert!(f.lus("lun map nqn.s null:a --host nqn.s-1").failure(EEXIST).contains("lose the disk"));
-    assert!(
-        f.lus(&format!("host rm nqn.s nqn.s-1 {YES}"))
-            .stderr
-            .contains("keys and address rules do not return")
-    );
+    assert!(f.lus(&format!("host rm nqn.s nqn.s-1 {YES}")).stderr.contains("its keys do not return"));
 }
 
 #[test]
@@ -109,4 +105,24 @@ fn commands_name_only_the_connected_hosts_that_they_cut_off() {
     check("lu access null:a read-only", &["T-1 can no longer write to null:a (LUN 5)"]);
     check("lu rm null:a --yes-i-really-mean-it", &["T-1 loses null:a (LUN 5)"]);
     check("target rm T --yes-i-really-mean-it", &["T-1 loses its access"]);
+}
+
+#[test]
+fn connected_host_is_not_forgotten() {
+    let f = site("nqn.s");
+    for host in ["nqn.s-1", "*"] {
+        assert!(f.lus(&format!("host forget nqn.s {host} {YES}")).failure(EBUSY).contains("nqn.s-1"));
+    }
+    f.lus(&format!("host forget nqn.s nqn.s-3 {YES}")).data();
+}
+
+#[test]
+fn apply_asks_before_it_prunes_the_lun_of_a_connected_host() {
+    let f = site("nqn.s");
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, "disks: ['null:a']\ntargets: [{name: nqn.s, hosts: [nqn.s-1, nqn.s-2]}]\n")
+        .unwrap();
+    let line = format!("apply -i {} --prune", file.path().display());
+    assert!(f.lus(&line).failure(EBUSY).contains("would lose null:a (LUN 5)"));
+    f.lus(&format!("{line} --confirm disruption")).data();
 }

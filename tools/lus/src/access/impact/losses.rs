@@ -15,7 +15,7 @@ const NOTES_MAX: usize = 32;
 const NVME_ACCESS_ADVICE: &str =
     "an NVMe host keeps its paths and mounts if its access is restored within a minute";
 const NVME_REMOVAL_ADVICE: &str = "an NVMe host that is added again within a minute, with its disks, resumes its \
-    queued writes; keys and address rules do not return with it, and a rejected key breaks its mounts";
+    queued writes; its keys do not return with it, and a rejected key breaks its mounts";
 const TLS_ADVICE: &str = "such a host keeps its mounts if it connects with TLS within a minute";
 const NVME_DISK_ADVICE: &str = "an NVMe host deletes the device of a lost disk at once; if the disk is still mounted, \
     the host must unmount it, even if you map it again";

@@ -85,7 +85,7 @@ impl<'a> Risks<'a> {
                 format!("removing {kind} {name} takes a disk from {host}, which is logged in"),
             );
         }
-        for why in impact::last_paths(session, before, after).await {
+        for why in impact::disruptions(session, before, after).await {
             self.add(Risk::Disruption, 0, Errno::EBUSY, why);
         }
         if let Some(disk) = lus_spec::lost_at_end(spec, before, after, logins) {
