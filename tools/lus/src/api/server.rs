@@ -218,9 +218,6 @@ async fn handle_request(
         if is_gwcli && routed.method == Method::Get && answer.status == StatusCode::OK {
             gwcli::adapt(routed.call, &mut answer.json);
         }
-        if answer.status == StatusCode::SERVICE_UNAVAILABLE {
-            shared.fenced.notify_one();
-        }
         drop(slot);
         answer
     });
@@ -323,6 +320,9 @@ async fn execute(shared: &Shared, routed: &RoutedRequest, fields: &Fields, peer:
             }
             let session = Arc::new(shared.session.for_request(super::side_effects::guard(fields)));
             let done = routed.execute(&session, fields).await;
+            if done.as_ref().is_err_and(|failure| failure.errno == lusd_ceph::Errno::ESHUTDOWN) {
+                shared.fenced.notify_one();
+            }
             let has_ended = done.as_ref().err().is_none_or(|failure| failure.kind == Kind::Absent);
             // A client that repeats a revocation finds nothing to change.
             let revokes = routed.method == Method::Delete

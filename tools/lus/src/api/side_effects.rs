@@ -33,7 +33,8 @@ fn check(ended: &[Ended]) -> Result<()> {
     refuse(protection::list_ended(HEADING, ended.iter().filter(|it| it.restriction != Restriction::HostList)))
 }
 
-/// Checks that a new host gets no disk. In ceph-iscsi it has none, so its clients expect none.
+/// Checks that a new host gets no disk. In ceph-iscsi it has none, so its clients expect none. Cinder cannot
+/// confirm, and its nodes use only the LUNs that it names.
 ///
 /// # Errors
 /// EPERM if the target admits only its listed hosts, and has a disk for all of them.
@@ -43,8 +44,8 @@ pub(super) async fn check_new_host(
     host: &Iqn,
     fields: &Fields,
 ) -> Result<()> {
-    let map = session.map_if_any().await?.filter(|map| !map.admits(target, host) && !is_confirmed(fields));
-    let Some(map) = map else { return Ok(()) };
+    let map = session.map_if_any().await?.filter(|map| !map.admits(target, host));
+    let Some(map) = map.filter(|_| !is_confirmed(fields) && !fields.is_from_cinder) else { return Ok(()) };
     let shared =
         Vec::from_iter(map.luns(target).filter(|it| it.host.is_none()).map(|it| map.lu_name(&it.lu)));
     refuse(shared.first().map(|first| {
@@ -121,7 +122,7 @@ pub(super) async fn check_joining_hosts(
 /// Checks the removal of a host together with that of its keys, which the [`guard`] does not see.
 ///
 /// # Errors
-/// EPERM if an open target would admit the host with fewer restrictions, or with the target's secret.
+/// EPERM if an open target would leave the host a disk, or admit it with fewer restrictions or with the target's secret.
 pub(super) async fn check_host_removal(
     session: &Session,
     target: &Iqn,
@@ -131,6 +132,16 @@ pub(super) async fn check_host_removal(
     let is_open = |map: &LusMap| map.target(target).is_some_and(|it| it.open);
     let map = session.map_if_any().await?.filter(|map| is_open(map) && !is_confirmed(fields));
     let Some(before) = map else { return Ok(()) };
+    if !fields.is_from_cinder
+        && before.host(target, host).is_some()
+        && before.luns(target).any(|it| it.host.is_none())
+    {
+        let why = format!(
+            "target '{target}' is open, so host '{host}' would keep the disks that are mapped for all hosts; to accept \
+             that, send the field {REALLY}=true"
+        );
+        return Err(Failure::new(Errno::EPERM, why));
+    }
     let removal = change::host::remove(&before, &session.store().origin(), target, host, true)?;
     let Change::Make { increment, .. } = removal else { return Ok(()) };
     let after = before.apply(&increment).map_err(|error| Failure::new(Errno::EIO, error.to_string()))?;
