@@ -152,8 +152,12 @@ impl<'a> Comparison<'a> {
             restriction,
             is_return,
         });
-        // One key can replace another, and a mapping for one host can replace that for all.
-        let is_replaced = |it: &Ended| it.restriction == Restriction::Key || entry.host() != successor.host();
+        // One key can replace another, and a mapping for one host can replace that for all. But the target's key would let
+        // every host that knows it use the name of a returning one.
+        let is_returning_host = is_return && matches!(entry, Entry::Host(..));
+        let is_replaced = |it: &Ended| {
+            (it.restriction == Restriction::Key && !is_returning_host) || entry.host() != successor.host()
+        };
         ends.filter(|it| !(it.is_covered && is_replaced(it))).collect()
     }
 

@@ -27,6 +27,16 @@ fn rados(f: &Fixture, verb: &str, more: &[&str]) {
 }
 
 #[test]
+fn host_with_a_secret_of_its_own_returns_locked_although_its_target_has_one() {
+    let f = Fixture::new();
+    run(&f, &format!("target create {TARGET}; target auth set {TARGET}; host add {TARGET} {HOST}"));
+    run(&f, &format!("host auth set {TARGET} {HOST}; host rm {TARGET} {HOST} --yes-i-really-mean-it"));
+    run(&f, &format!("host add {TARGET} {HOST}"));
+    let listed = f.lus(&format!("host ls {TARGET}"));
+    assert!(listed.data().contains("locked"), "{listed:?}");
+}
+
+#[test]
 fn apply_names_the_restrictions_that_a_returning_host_lacks() {
     let f = Fixture::new();
     let site = |target, host: Value| json!({"disks": [{"name": "null:a", "size": "4M"}], "targets": [{"name": target, "hosts": [host]}]});
