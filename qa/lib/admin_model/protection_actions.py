@@ -55,6 +55,6 @@ def change_protected_target(world: World, choices: Choices) -> None:
         qa.require(not refused.ok and is_named, f"a request has lifted a host's restrictions without confirmation: {refused.output}")
         qa.require(world.site.cluster.lus_json("host", "auth", "ls", target), "a refused request has removed the host's secret")
         removal = choices.one("removal", ("lus host rm", "DELETE client"))
-        checked(removal, host, *([CONFIRMED] if removal == "DELETE client" else []))
+        checked(removal, host, CONFIRMED if removal == "DELETE client" else REALLY)
     finally:
         world.run("lus target rm", target, REALLY)

@@ -15,4 +15,4 @@ pub(crate) mod session;
 pub(crate) mod state;
 pub(crate) mod stored_chap;
 pub(crate) mod survey;
-mod unconfirmed;
+pub(crate) mod unconfirmed;

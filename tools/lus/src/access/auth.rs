@@ -433,6 +433,7 @@ pub(crate) async fn record_events(
 pub(crate) async fn check_no_keys(session: &Session, gone: &Subject) -> Result<()> {
     let Ok(Some(stored)) = session.secrets().await else { return Ok(()) };
     let is_gone = |subject: &Subject| match (gone, subject) {
+        (_, Subject::Host(_, host)) if host.as_str() == lus_map::PLACEHOLDER_IQN => false,
         (Subject::Target(target), Subject::Host(of, _)) => target == of,
         _ => gone == subject,
     };

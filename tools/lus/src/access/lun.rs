@@ -121,7 +121,10 @@ impl Mapping {
         let Self { target, lu, .. } = self;
         let Some(id) = before.lu_named(lu).map(|lu| lu.id) else { return Ok(()) };
         let has_disk = |map: &LusMap, host: &Iqn| map.view(target, host).any(|(_, it)| it.id == id);
-        let hosts = before.hosts(target).map(|host| &host.initiator);
+        let hosts = before
+            .hosts(target)
+            .map(|host| &host.initiator)
+            .filter(|it| it.as_str() != lus_map::PLACEHOLDER_IQN);
         let losers = Vec::from_iter(hosts.filter(|host| has_disk(before, host) && !has_disk(after, host)));
         if losers.is_empty() {
             return Ok(());
@@ -149,6 +152,16 @@ impl LunCommand {
             && map.all_luns().all(|other| other.lu != lu.id)
         {
             check_registrants(session, &mapping.target, lu).await?;
+        }
+        if let Self::Unmap(Mapping { lu, .. }) = self
+            && let Some(map) = session.map_if_any().await?
+            && map.lu_named(lu).is_some_and(|it| it.trashed.is_some())
+        {
+            let restore = lus_map::command!("lus lu restore {} --unmapped", lu);
+            let why = format!(
+                "{lu} is in the trash, and a restore brings its mappings back; to prevent that: {restore}"
+            );
+            return Err(Failure::new(Errno::EBUSY, why));
         }
         match self {
             Self::Map {

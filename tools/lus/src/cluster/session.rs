@@ -380,7 +380,7 @@ impl Session {
     /// Waits for the daemons as [`MapStore::confirm`] does, and notes those that have not confirmed. A command
     /// waits in vain for a daemon only once.
     pub(crate) async fn confirm(&self, first: Epoch, map: &LusMap) {
-        let given_up = self.unconfirmed.lock().daemons();
+        let given_up = self.unconfirmed.lock().given_up(map);
         let daemons = waiting("the daemons", self.store.confirm(first, map, &given_up)).await;
         self.unconfirmed.lock().record_map(daemons);
     }

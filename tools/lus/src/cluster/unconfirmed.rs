@@ -5,9 +5,12 @@
 
 use std::collections::BTreeSet;
 
-use lus_map::DaemonId;
+use lus_map::{DaemonId, LusMap};
 
 use crate::cli::output::first_few;
+
+/// The environment variable with which a command with several names tells a later line that an earlier one has waited in vain.
+pub(crate) const HAS_WAITED: &str = "LUS_HAS_WAITED";
 
 /// The results of a session's requests for confirmation.
 #[derive(Debug, Default)]
@@ -31,7 +34,15 @@ impl Unconfirmed {
         self.map.is_some() || self.secrets.is_some()
     }
 
-    pub(super) fn daemons(&self) -> BTreeSet<DaemonId> {
+    /// The daemons of `map` that are asked, but not waited for.
+    pub(super) fn given_up(&self, map: &LusMap) -> BTreeSet<DaemonId> {
+        match std::env::var_os(HAS_WAITED) {
+            Some(_) => map.daemons().map(|daemon| daemon.id.clone()).collect(),
+            None => self.daemons(),
+        }
+    }
+
+    fn daemons(&self) -> BTreeSet<DaemonId> {
         self.map.iter().chain(&self.secrets).flatten().cloned().collect()
     }
 

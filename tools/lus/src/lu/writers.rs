@@ -19,14 +19,20 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// Watches `lus` for some seconds.
 ///
 /// # Errors
-/// EBUSY as soon as a host writes to one of them.
+/// EBUSY as soon as a host writes to one of them; EAGAIN if a daemon does not answer.
 pub(super) async fn require_none(session: &Session, map: &LusMap, lus: &[LuId]) -> Result<()> {
     print_stderr(format_args!("checking for {SAMPLES} s that no host writes"));
     // The first report covers the time before the command.
     session.store().query_activity().await?;
     for _ in 0..SAMPLES {
         sleep(INTERVAL).await;
-        for report in session.store().query_activity().await?.daemons {
+        let activity = session.store().query_activity().await?;
+        if activity.missing + activity.unsupported > 0 {
+            let why = "a daemon does not answer, so a host may be writing; nothing was changed. Repeat the command, or unmap \
+                       the disk";
+            return Err(Failure::new(Errno::EAGAIN, why));
+        }
+        for report in activity.daemons {
             if let Some((host, lu)) = lus.iter().find_map(|lu| Some((writer(&report, lu)?, map.lu_name(lu))))
             {
                 let why = format!(

@@ -151,7 +151,7 @@ impl Session {
         if let Ok(map) = waiting("the LUS map", self.store.latest()).await
             && let Ok(secrets) = self.secret_store().await
         {
-            let given_up = self.unconfirmed.lock().daemons();
+            let given_up = self.unconfirmed.lock().given_up(&map);
             let confirmed = self.store.confirm_secrets(&map, &secrets, reply, &given_up);
             let daemons = waiting("the daemons", confirmed).await;
             self.unconfirmed.lock().record_secrets(daemons);

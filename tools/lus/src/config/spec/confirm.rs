@@ -1,14 +1,14 @@
 //! The changes of `lus apply` that need a confirmation.
 
 use lus_map::access::Ended;
-use lus_map::{Logins, LuName, LusMap, Secrets};
+use lus_map::{Logins, LuName, LusMap, Secrets, Subject};
 use lus_spec::model::Spec;
 use lus_spec::plan::Plan;
 use lus_spec::{Line, Op};
 use lusd_ceph::Errno;
 
 use super::ApplyArgs;
-use crate::access::{impact, withdrawn};
+use crate::access::{auth, impact, withdrawn};
 use crate::cli::confirm::{Findings, Risk};
 use crate::cli::error::{Failure, Result};
 use crate::cli::output::count;
@@ -66,6 +66,12 @@ impl<'a> Risks<'a> {
                 Op::Pin(name @ LuName::Ram(_), Some(to)) => declared::check_pin(before, name, to),
                 Op::RemoveDisk(name @ LuName::Ram(_)) => {
                     Err(Failure::new(Errno::EPERM, format!("removing {name} destroys its data")))
+                }
+                Op::RemoveTarget(target) => {
+                    auth::check_no_keys(session, &Subject::Target(target.clone())).await
+                }
+                Op::RemoveHost(target, host) => {
+                    auth::check_no_keys(session, &Subject::Host(target.clone(), host.clone())).await
                 }
                 _ => Ok(()),
             };
