@@ -125,9 +125,12 @@ async fn damaged_record_of_an_encrypted_stream_does_not_look_like_a_close_by_the
     let (near, mut far) = tokio::join!(near, far);
     let mut near = TcpStream::from_std(near).unwrap();
     far.write_all(&[&32u32.to_le_bytes()[..], &[0; 32]].concat()).await.unwrap();
-    assert_eq!(far.read(&mut [0; 4]).await.unwrap(), 0, "the peer learns of the failure");
-    let read = tokio::time::timeout(std::time::Duration::from_millis(100), near.read(&mut [0; 4])).await;
-    assert!(read.is_err(), "{read:?}");
+    for end in [&mut near, &mut far] {
+        let read = tokio::time::timeout(std::time::Duration::from_millis(100), end.read(&mut [0; 4])).await;
+        assert!(read.is_err(), "{read:?}");
+    }
+    drop(near);
+    assert_eq!(far.read(&mut [0; 4]).await.unwrap(), 0, "the close propagates");
 }
 
 #[tokio::test]
