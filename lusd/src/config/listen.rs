@@ -85,7 +85,11 @@ impl Config {
             self.nvme_portals = with_port(&self.portals, options::NVME_PORT);
         }
         self.peer_address = self.settings.resolved("lus_peer_address", local)?.pop();
-        self.metrics_address = self.settings.resolved("lus_metrics_address", local)?.pop();
+        // Hosts must not lose a daemon for the sake of its metrics.
+        let metrics = self.settings.resolved("lus_metrics_address", local);
+        let metrics = metrics
+            .inspect_err(|error| tracing::warn!(%error, "the metrics stay at the address of the links"));
+        self.metrics_address = metrics.unwrap_or_default().pop();
         Ok(())
     }
 }

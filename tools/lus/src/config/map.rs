@@ -306,6 +306,8 @@ impl RestoreArgs {
         );
         if was_lost {
             kept.extend(losses::await_checked_luns(session, &map, has_daemons).await);
+        }
+        if copy.is_some() {
             DaemonCopy::remove_all(session).await;
         }
         let mut reply = Reply::done(format!(

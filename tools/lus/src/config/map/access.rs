@@ -11,6 +11,7 @@ use super::secrets::SecretsRestore;
 use crate::access::withdrawn;
 use crate::cli::confirm::{Findings, Risk};
 use crate::cli::error::{Failure, Result};
+use crate::cli::output::first_few;
 use crate::cluster::session::Session;
 use crate::cluster::{commit, protection};
 
@@ -96,6 +97,15 @@ pub(super) async fn add_risks(
             compare(&empty).into_iter().filter(is_evident),
         ),
     };
+    let dropped = copy.and_then(|(copy, map)| {
+        let lost = Vec::from_iter(
+            copy.map.lus().filter(|lu| map.lu(&lu.id).is_none()).map(|lu| lu.name().to_string()),
+        );
+        let offer = if since_loss.is_some() { String::new() } else { format!("\n{}", copy.offer()) };
+        (!lost.is_empty())
+            .then(|| format!("the backup lacks these disks: {}{offer}", first_few(lost.into_iter())))
+    });
+    risks.add_if_any(Risk::ReplaceMap, dropped);
     risks.add_if_any(Risk::WiderAccess, since_loss);
     risks.add_if_any(Risk::WiderAccess, widened);
     risks.add_if_any(Risk::WithdrawnKeys, keys);

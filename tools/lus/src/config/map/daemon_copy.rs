@@ -45,7 +45,8 @@ impl DaemonCopy {
         let copy = loop {
             let copies = timeout(READ_TIMEOUT, store.all()).await.ok().and_then(std::result::Result::ok);
             let copies = copies.unwrap_or_default();
-            let has_newest = copies.iter().any(|copy| Some(copy.backup.map().epoch()) >= reported);
+            let has_newest =
+                copies.iter().any(|copy| reported.is_some_and(|it| copy.backup.map().epoch() >= it));
             if has_newest || Instant::now() >= deadline {
                 break copies.into_iter().filter(is_later).max_by_key(|copy| copy.backup.map().epoch())?;
             }
