@@ -149,6 +149,8 @@ ROWS = (
     Row("map restore FILE.backup", ASKS, "would be lost", before="target create TARGET-later", after="target rm TARGET-later"),
     Row("map enable"),
     Row("apply -i FILE.spec --prune", ASKS, "takes a disk from"),
+    Row("apply -i FILE.spec --prune --confirm data-loss", ASKS, "would lose DISK (LUN 5)"),
+    Row("apply -i FILE.spec --prune --confirm disruption", ASKS, "deletes the secrets"),
     Row("apply -i FILE.spec --prune --dry-run"),
     Row("upgrade start"),
     Row("upgrade finish"),

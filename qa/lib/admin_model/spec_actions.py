@@ -85,7 +85,8 @@ def apply_host(world: World, choices: Choices) -> None:
     entry["hosts"] = others
     for group in entry.get("groups", []):
         group["hosts"] = [member for member in group.get("hosts", []) if member != name]
-    _apply(world, spec, "--prune", *([REALLY] if target.view(name) else []), changes=True)
+    for_secret = ["--confirm", "data-loss"] if target.hosts[name].secret else []
+    _apply(world, spec, "--prune", *([REALLY] if target.view(name) else for_secret), changes=True)
     del target.hosts[name]
     check_login(world, target, name)
 
