@@ -52,7 +52,7 @@ fn apply_names_the_restrictions_that_a_returning_host_lacks() {
     for (host, options) in [(&lifted, ""), (&bare, "--confirm wider-access")] {
         apply(&f, &site(TARGET, strict.clone()), "").data();
         run(&f, &format!("host auth set {TARGET} {HOST}"));
-        apply(&f, &json!({"version": 1}), "").data();
+        apply(&f, &json!({"version": 1}), "--confirm data-loss").data();
         let refused = apply(&f, &site(TARGET, bare.clone()), "--confirm data-loss");
         for name in ["address rule", "portal restriction", "authentication", "read-only mapping"] {
             assert!(refused.failure(1).contains(name), "{name}: {refused:?}");

@@ -99,6 +99,7 @@ fn outdated_spec_needs_confirmation_to_revert_a_key_or_to_end_tls() {
     assert!(apply(true, host).failure(1).contains("has an old TLS key"));
     assert!(apply(true, "").failure(1).contains("ends the TLS requirement"));
     assert_eq!(listed(&f), [(true, 2)]);
-    apply(false, "").data();
+    assert!(apply(false, "").failure(1).contains("deletes the secrets"));
+    f.lus(&format!("apply -i {} --prune --confirm data-loss", dir.path().join("spec").display())).data();
     assert_eq!(listed(&f), []);
 }

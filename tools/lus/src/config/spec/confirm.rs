@@ -70,7 +70,7 @@ impl<'a> Risks<'a> {
                 Op::RemoveTarget(target) => {
                     auth::check_no_keys(session, &Subject::Target(target.clone())).await
                 }
-                Op::RemoveHost(target, host) => {
+                Op::RemoveHost(target, host) if !after.admits(target, host) => {
                     auth::check_no_keys(session, &Subject::Host(target.clone(), host.clone())).await
                 }
                 _ => Ok(()),
