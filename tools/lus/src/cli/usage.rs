@@ -370,7 +370,7 @@ mod tests {
                        target ls\n\
                        target info <target>\n\
                        target rm <target> [--yes-i-really-mean-it] [--if-exists]\n\
-                       target allow <target> [<networks>...] [--off]\n\
+                       target allow <target> [<networks>...] [--off] [--yes-i-really-mean-it]\n\
                        target copy <target> on|off\n\
                        target auth set <target> [--chap-name <name>] [--in-file <file>] [--mutual] [--mutual-name <name>] [--no-mutual] [--yes-i-really-mean-it]\n\
                        target auth rm <target> [--if-exists]\n\

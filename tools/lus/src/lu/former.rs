@@ -279,10 +279,12 @@ impl Identity {
                 );
             }
         } else if former.is_of(image_id) {
+            let lost =
+                if restrictions.is_empty() { String::new() } else { format!(", and it was {restrictions}") };
             let back =
                 command!("lus lu rm {} --keep-image && lus lu add {} --wwn {}", name, name, former.wwn());
             notes.push(format!(
-                "hosts see a new disk: before, it had the WWN {}; to have that disk back: {back}",
+                "hosts see a new disk: before, it had the WWN {}{lost}; to have that disk back: {back}",
                 former.wwn()
             ));
         }

@@ -529,7 +529,7 @@ impl Plan {
         let initiator = match initiator {
             Ok(initiator) => initiator,
             Err(refusal) => {
-                if !given.mutual_name.is_empty() {
+                if !given.mutual_name.is_empty() && given.mutual_secret != Some("") {
                     self.skip_mutual_chap(&subject, "it is imported only with the initiator's secret");
                 }
                 return self.lock_out(subject, given.name, &refusal.to_string());
