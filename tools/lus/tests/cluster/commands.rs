@@ -500,7 +500,7 @@ fn lu_create_is_refused_until_daemons_have_caps_for_the_pool() {
     let output = f.lus(&format!("daemon auth {id} --pool {IMAGES} -o -"));
     assert!(output.data().starts_with(&format!("[{entity}]\n\tkey = ")), "{output:?}");
     assert_eq!(f.lus(&format!("lu create {image} 64M")).message(), format!("logical unit '{image}' created"));
-    f.lus(&format!("lu rm {image} --yes-i-really-mean-it")).message();
+    f.lus(&format!("lu rm {image} --yes-i-really-mean-it")).unconfirmed();
     f.mon(json!({"prefix": "auth rm", "entity": entity}));
 }
 

@@ -24,7 +24,6 @@ fn no_command_creates_a_name_with_an_invisible_character() {
         format!("lu create {disk}{MARK} 4M"),
         format!("lu clone {disk}@s {disk}{MARK}"),
         format!("lu rename {disk} {disk}{MARK}"),
-        format!("lu migrate {disk} {disk}{MARK}"),
         format!("lu snap create {disk} s{MARK}"),
         format!("lu snap hold {disk} s --tag tape{MARK}"),
         format!("lu group snap create db g{MARK}"),
@@ -37,6 +36,9 @@ fn no_command_creates_a_name_with_an_invisible_character() {
     }
     f.lus("lu group rm db").data();
     f.lus(&format!("lu snap purge {disk} --yes-i-really-mean-it")).data();
+    assert!(
+        f.lus(&format!("lu migrate {disk} {disk}{MARK}")).failure(EINVAL).contains("invisible character")
+    );
     f.lus(&format!("lu rm {disk} --yes-i-really-mean-it")).data();
 }
 

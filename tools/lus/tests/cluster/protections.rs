@@ -51,7 +51,7 @@ fn restore_without_the_secrets_file_locks_hosts_out_until_the_file_is_back() {
         run(&f, &format!("target rm {TARGET} {YES}; target rm {SUBSYSTEM} {YES}"));
         assert!(f.lus(&format!("map restore {file}")).failure(2).contains(WEB));
         // The cluster has as many secrets as the backup, but other ones.
-        run(&f, &format!("target create {TARGET}2; target auth set {TARGET}2; discovery auth set"));
+        run(&f, &format!("target create {TARGET}2; target auth set {TARGET}2; discovery auth set {YES}"));
         assert!(f.lus(&format!("map restore {file}")).failure(1).contains(WEB));
         assert!(run(&f, &format!("map restore {file} {YES}")).contains(WEB));
         assert!(credentials().iter().all(Chap::is_lock));
