@@ -48,10 +48,12 @@ def check_dashboard(cluster: clusters.Cluster, api: rest.Api, board: Dashboard) 
         cluster.lus("lun", "map", OLD, DISK, "--lun", "1", "--host", host, *options)
     before = cluster.lus_json("export")
     for change in ((OLD, 2, READER), (NEW, 1, READER), (OLD, 1, RENAMED_READER)):
+        logged = len(api.log.read_text())
         try:
             edit(*change)
         except qa.Failed as failure:
-            qa.require("the read-only mode" in str(failure), str(failure))
+            # The Dashboard turns the refusal into a server error without its reason.
+            qa.require("the read-only mode" in api.log.read_text()[logged:], str(failure))
         else:
             raise qa.Failed(f"the Dashboard's edit {change} of a restricted target succeeds")
         qa.require(cluster.lus_json("export") == before, f"the refused edit {change} is half done")

@@ -145,6 +145,7 @@ impl From<Refusal> for Failure {
             Refusal::TargetInUse { .. } | Refusal::HostInUse { .. } | Refusal::LuInUse { .. } => {
                 "; pass --yes-i-really-mean-it to remove them as well".to_owned()
             }
+            Refusal::GroupInUse { .. } => "; to remove it anyway, pass --yes-i-really-mean-it".to_owned(),
             Refusal::Unfenced { id, .. } => format!(
                 ": they may still write; they are fenced when lus.{id} next starts or when another daemon takes \
                  over one of their logical units; pass --yes-i-really-mean-it to forget them"
