@@ -11,4 +11,3 @@ pub(crate) mod network;
 pub mod size;
 pub(crate) mod time;
 pub(crate) mod version;
-pub(crate) mod visible;

@@ -1,4 +1,4 @@
-//! Health check for LUs that return medium or hardware errors to initiators. A failed write is a hardware error.
+//! Health check for LUs that return medium errors to initiators.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -32,8 +32,7 @@ impl MediumErrorMonitor {
     ) {
         let mut before = std::mem::take(&mut self.0);
         for (id, unit) in units {
-            let errors =
-                unit.errors.count(SenseKey::MediumError) + unit.errors.count(SenseKey::HardwareError);
+            let errors = unit.errors.count(SenseKey::MediumError);
             let half_erased = is_half_erased(unit);
             let seen = before.remove(id).unwrap_or_default();
             if half_erased {
@@ -85,7 +84,7 @@ mod tests {
         };
         units[&id].errors.record(SenseKey::IllegalRequest);
         assert_eq!(reported(), "", "that is the host's fault");
-        units[&id].errors.record(SenseKey::HardwareError);
+        units[&id].errors.record(SenseKey::MediumError);
         assert!(reported().starts_with("RADOS cannot read"), "{}", reported());
         tokio::time::advance(CLEAR_AFTER).await;
         assert_eq!(reported(), "");

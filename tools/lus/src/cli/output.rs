@@ -95,12 +95,10 @@ impl Reply {
         self
     }
 
-    /// Makes the command fail after printing its data. Used by checks whose exit code scripts test. An earlier failure
-    /// becomes a note.
+    /// Makes the command fail after printing its data. Used by checks whose exit code scripts test.
     #[must_use]
-    pub(crate) fn with_failure(mut self, refusal: Failure) -> Self {
-        self.notes.extend(self.refusal.replace(refusal).map(|earlier| earlier.message));
-        self
+    pub(crate) fn with_failure(self, refusal: Failure) -> Self {
+        Self { refusal: Some(refusal), ..self }
     }
 
     /// Converts the reply into the command's final result.

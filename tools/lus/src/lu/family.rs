@@ -60,10 +60,7 @@ impl Relative {
                 command!("rbd migration execute {} && rbd migration commit {}", self.name, self.name)
             }
             Some((name, None)) if is_flattened => {
-                return Ok(Detach::PurgeSnapshots(command!(
-                    "lus lu snap purge {} --confirm data-loss",
-                    name
-                )));
+                return Ok(Detach::PurgeSnapshots(command!("lus lu snap purge {}", name)));
             }
             Some((name, None)) => command!("lus lu flatten {}", name),
             None if self.trashed => {
@@ -166,7 +163,7 @@ pub(super) async fn describe_snapshots(session: &Session, disk: &Disk) -> Result
             // `lus lu snap purge` is refused while a migration is being aborted, so suggest `rbd` in that case.
             let purge = match disk.lu.migration.as_ref().is_some_and(|migration| migration.abort.is_some()) {
                 true => command!("rbd snap purge {}", disk.spec),
-                false => command!("lus lu snap purge {} --confirm data-loss", disk.spec),
+                false => command!("lus lu snap purge {}", disk.spec),
             };
             Some(format!("snapshots; remove them first: {purge}"))
         }
