@@ -87,7 +87,7 @@ pub(crate) fn of_removals(before: &LusMap, after: &LusMap) -> Vec<Notice> {
 /// Stores `notices` for a request that must not go on without them.
 ///
 /// # Errors
-/// They cannot be stored, so that nobody would learn of the request's effect.
+/// The notices cannot be stored, so nobody would learn of the request's effect.
 pub(crate) async fn require_stored(session: &Session, notices: &[Notice]) -> Result<()> {
     session.store().add_notices(notices).await.map(drop).map_err(|error| {
         let failure = Failure::from(error);
