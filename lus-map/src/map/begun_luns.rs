@@ -17,7 +17,7 @@ use crate::model::lun_quarantine::{QUARANTINE_WRITER, Unmapped};
 use crate::model::{LunMapping, TEXT_BYTES_MAX};
 use crate::value::id::LuId;
 
-/// The last mapping of one number to a disk of one pool or namespace.
+/// The last mapping of one number to a disk of one pool.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BeginNote {
     /// The first map with the mapping.

@@ -223,6 +223,18 @@ impl RestoreArgs {
         let mut risks = Findings::new(&self.confirmation);
         let mut warnings = self.add_risks(session, configured, backup.map(), &secrets, &mut risks).await?;
         access::add_risks(session, fsid, baseline, &backup, &secrets, &mut risks).await?;
+        let there = RestoreDestination { fsid, map: there, epoch };
+        let origin = store.origin();
+        let restored = backup.restored(&there, &origin);
+        let (map, increment) = restored
+            .map_err(|refusal| Failure::new(Errno::EPERM, format!("{}: {refusal}", self.file.display())))?;
+        let has_gap = map.meta().lost_before > backup.map().meta().created;
+        let (map, mut kept) = if has_gap && map.meta().is_enabled() {
+            let current = there.map.filter(|_| backup.is_continued_by(&there));
+            withheld::withhold(session, map, backup.map(), current, &mut risks).await?
+        } else {
+            (map, Vec::new())
+        };
         risks.refusal("to restore it,").map_or(Ok(()), Err)?;
         warnings.extend(risks.messages());
         let is_outdated = baseline.is_some_and(|map| reported > Some(map.epoch()));
@@ -236,11 +248,6 @@ impl RestoreArgs {
                 backup.map().modified()
             ));
         }
-        let there = RestoreDestination { fsid, map: there, epoch };
-        let origin = store.origin();
-        let restored = backup.restored(&there, &origin);
-        let (map, increment) = restored
-            .map_err(|refusal| Failure::new(Errno::EPERM, format!("{}: {refusal}", self.file.display())))?;
         // Restore the secrets first, so that a host that needs CHAP can never log in without it.
         secrets.apply(session).await?;
         let locks = secrets.remaining_locks(session, backup.map()).await;
@@ -249,13 +256,6 @@ impl RestoreArgs {
         } else {
             mirror_ids::store(session, &map, backup.mirror_ids()).await?;
             resolve_images(session, &map).await?.missing
-        };
-        let has_gap = map.meta().lost_before > backup.map().meta().created;
-        let (map, mut kept) = if has_gap && map.meta().is_enabled() {
-            let current = there.map.filter(|_| backup.is_continued_by(&there));
-            withheld::withhold(session, map, backup.map(), current).await?
-        } else {
-            (map, Vec::new())
         };
         let map = match there.map {
             Some(before) => unmap_conflicting_luns(session, map, before, backup.map(), &mut kept).await?,

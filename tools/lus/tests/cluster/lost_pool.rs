@@ -192,6 +192,45 @@ fn numbers_that_are_newer_than_the_backup_go_to_no_other_disk() {
 }
 
 #[test]
+fn number_of_a_disk_in_a_removed_namespace_goes_to_no_other_disk() {
+    let (mut site, namespace) = (Site::new(), format!("{IMAGES}/{}", unique("tenant")));
+    site.back_up("nightly");
+    rbd(&format!("namespace create {namespace}"));
+    for line in
+        ["lu create DISK 4M".to_owned(), format!("lun map {TARGET} DISK"), format!("lu rm DISK {SURE}")]
+    {
+        site.run(&line.replace("DISK", &format!("{namespace}/gone")));
+    }
+    rbd(&format!("namespace rm {namespace}"));
+    site.lose_map();
+    site.restore("nightly");
+    let new = site.mapped("new", TARGET, "");
+    assert_eq!(site.luns(), [(1, new)]);
+}
+
+#[test]
+fn restore_asks_if_the_notes_of_a_pool_are_removed_or_cannot_be_read() {
+    let (mut site, pool) = (Site::new(), unique("removed"));
+    site.disk("stays");
+    site.back_up("nightly");
+    site.f.mon(json!({"prefix": "osd pool create", "pool": pool, "pg_num": 1}));
+    for line in
+        ["lu create DISK 4M".to_owned(), format!("lun map {TARGET} DISK"), format!("lu rm DISK {SURE}")]
+    {
+        site.run(&line.replace("DISK", &format!("{pool}/gone")));
+    }
+    site.f.mon(json!({"prefix": "osd pool delete", "pool": pool, "pool2": pool, "yes_i_really_really_mean_it": true}));
+    site.lose_map();
+    let (restore, (user, without_images)) =
+        (format!("map restore {}", site.path("nightly")), site.user_without_images());
+    let unread = site.f.lus(&format!("{without_images} {restore}"));
+    site.f.mon(json!({"prefix": "auth del", "entity": user}));
+    assert!(unread.failure(1).contains("since the backup are unknown"), "{unread:?}");
+    assert!(site.f.lus(&restore).failure(1).contains(&format!("{pool} (it was removed)")));
+    site.run(&format!("{restore} --confirm data-loss"));
+}
+
+#[test]
 fn disk_is_not_mapped_unless_its_pool_records_the_number() {
     let mut site = Site::new();
     let (disk, (user, without_images)) = (site.disk("new"), site.user_without_images());

@@ -9,6 +9,7 @@ use lus_map::ended_luns::EndNote;
 use lus_map::{LunMapping, LusMap};
 use lusd_ceph::{Errno, Image, Pool};
 
+use crate::cli::confirm::{Findings, Risk};
 use crate::cli::error::{Failure, Result};
 use crate::cli::output::first_few;
 use crate::cluster::session::Session;
@@ -18,7 +19,8 @@ use crate::cluster::{begun_luns, ended_luns};
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Returns `restored` without the mappings that may have ended since `backup`, and a message for each. The mappings that are
-/// also in `current`, an up-to-date map, stay. The numbers that were mapped since `backup` are held.
+/// also in `current`, an up-to-date map, stay. The numbers that were mapped since `backup` are held, or else `risks` says
+/// that they are unknown.
 ///
 /// # Errors
 /// A newer version has written a mapping, or the monitors do not list the pools.
@@ -27,6 +29,7 @@ pub(super) async fn withhold(
     restored: LusMap,
     backup: &LusMap,
     current: Option<&LusMap>,
+    risks: &mut Findings<'_>,
 ) -> Result<(LusMap, Vec<String>)> {
     let is_current = |old: &LunMapping| {
         current
@@ -35,10 +38,10 @@ pub(super) async fn withhold(
     let doubtful = Vec::from_iter(restored.all_luns().filter(|it| !is_current(it)));
     let (images, begun) = tokio::join!(
         ended_luns::for_each_image(session, &restored, doubtful.clone(), TIMEOUT, read_notes),
-        begun_luns::read(session)
+        begun_luns::read(session, backup)
     );
     let (mut newer, unread) = begun?;
-    newer.retain(|note| note.since.may_be_newer_than(backup));
+    risks.add_if_any(Risk::DataLoss, describe_unread(unread));
     let reused = newer.iter().flat_map(|note| note.overlapping(&restored).filter(|it| it.lu != note.lu));
     let reused = HashSet::<_>::from_iter(reused.map(LunMapping::key));
     let (mut ended, mut withheld) = (HashSet::new(), Vec::new());
@@ -80,25 +83,31 @@ pub(super) async fn withhold(
         current.is_some_and(|map| note.is_covered_by(map) || note.since.is_from_after_loss_of(map))
     };
     newer.retain(|note| !note.is_covered_by(&restored) && !is_known(note));
-    messages.extend(describe_held(&newer, unread));
+    messages.extend(describe_held(&newer));
     Ok((restored.with_held_luns(&newer, &origin)?, messages))
 }
 
-/// Names the numbers that are held for `notes`, and the `unread` pools, whose numbers are not.
-fn describe_held(notes: &[BeginNote], unread: Vec<String>) -> impl Iterator<Item = String> {
+/// Names the numbers that are held for `notes`.
+fn describe_held(notes: &[BeginNote]) -> Option<String> {
     let luns = notes.iter().map(|it| format!("LUN {} of {} ({})", it.key.lun, it.key.target, it.name));
-    let held = format!(
-        "hosts may still know disks that were mapped after the backup, so their numbers stay reserved until you name them \
-         with --lun: {}",
-        first_few(BTreeSet::from_iter(luns).into_iter())
-    );
-    let unread = unread.into_iter().map(|pool| {
+    (!notes.is_empty()).then(|| {
         format!(
-            "cannot read which LUNs the disks in pool {pool} have got since the backup; if it has such disks, repeat the \
-             restore when it answers, before you map another disk"
+            "hosts may still know disks that were mapped after the backup, so their numbers stay reserved until you name \
+             them with --lun: {}",
+            first_few(BTreeSet::from_iter(luns).into_iter())
         )
-    });
-    (!notes.is_empty()).then_some(held).into_iter().chain(unread)
+    })
+}
+
+/// Describes the risk that the numbers of the `unread` pools are not held.
+fn describe_unread(unread: BTreeSet<String>) -> Option<String> {
+    (!unread.is_empty()).then(|| {
+        format!(
+            "the LUNs that the disks of these pools have got since the backup are unknown: {}; a host that still has such \
+             a LUN would write to the next disk that gets its number, so log those hosts out, or wait until the pool answers",
+            first_few(unread.into_iter())
+        )
+    })
 }
 
 /// Reads the notes of an image, unless it may lack some because it is part of a migration.
