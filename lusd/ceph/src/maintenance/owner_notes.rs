@@ -19,17 +19,26 @@ pub enum OwnerNote {
     RepairingMap,
     /// The ID of the last mirror snapshot that an owner has removed.
     RemovedSnapshot,
+    /// The snapshot sequence when the unfinished erase began.
+    ErasingSince,
+    /// The IDs of the snapshots that were taken during an erase, while no owner could refuse them.
+    HalfErased,
+    /// How far an owner has checked the beginning of snapshot-based mirroring: see [`FirstCopy`](crate::FirstCopy).
+    FirstCopy,
     /// The global ID of the last client that has requested a flatten, until the flatten completes.
     FlattenRequester,
 }
 
-const KEYS: [(OwnerNote, &str); 7] = [
+const KEYS: [(OwnerNote, &str); 10] = [
     (OwnerNote::ServedAs, "lus_served_as"),
     (OwnerNote::Reservations, "lus_reservations"),
     (OwnerNote::Asked, "lus_asked"),
     (OwnerNote::UnwatchedClone, "lus_unwatched_clone"),
     (OwnerNote::RepairingMap, "lus_repairing_map"),
     (OwnerNote::RemovedSnapshot, "lus_removed_snapshot"),
+    (OwnerNote::ErasingSince, "lus_erasing_since"),
+    (OwnerNote::HalfErased, "lus_half_erased"),
+    (OwnerNote::FirstCopy, "lus_first_copy"),
     (OwnerNote::FlattenRequester, "lus_request_flatten"),
 ];
 

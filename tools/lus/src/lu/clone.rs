@@ -96,7 +96,10 @@ pub(super) async fn clone(
     );
     caps::require(session, &disk.map, &places).await?;
     let snapshot = match &source.snapshot {
-        Some(name) => disk.snapshot(name).await?.name,
+        Some(name) => {
+            super::marks::check_not_half_erased(&disk, name).await?;
+            disk.snapshot(name).await?.name
+        }
         None => {
             let time: String = session
                 .claimed()?

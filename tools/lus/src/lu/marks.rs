@@ -35,12 +35,18 @@ pub(super) async fn drop_from_parent((pool, id): (&Pool, &str), (from, old_id): 
     Ok(())
 }
 
-/// Checks that an image that is about to become a disk has no mark from another image.
+/// Checks that an image that is about to become a disk has no mark from another image, and no half erased parent.
 ///
 /// # Errors
 /// EPERM, with a command for each way in which the image can have been made.
 pub(super) async fn check_not_copied(pool: &Pool, spec: &ImageSpec, image_id: &str) -> Result<()> {
     let header = read(pool, image_id).await?;
+    if let Some(link) = header.head_parent() {
+        let parents = pool.cluster().pool_by_id(link.pool_id, Some(&link.namespace)).await?;
+        if parents.half_erased_snapshots(&link.image_id).await?.contains(&link.snapshot_id) {
+            return Err(half_erased(&format!("the snapshot from which {spec} is cloned")));
+        }
+    }
     let is_copied = |mark: &Mark| {
         header.metadata.contains_key(mark.key()) && names_another_image(&header, *mark, image_id)
     };
@@ -87,4 +93,27 @@ pub(super) async fn check_not_erasing(disk: &Disk) -> Result<()> {
         disk.spec
     );
     Err(Failure::new(Errno::EBUSY, why))
+}
+
+/// Checks that the snapshot `name` of the disk was not taken during an erase.
+///
+/// # Errors
+/// EPERM.
+pub(super) async fn check_not_half_erased(disk: &Disk, name: &str) -> Result<()> {
+    let ids = disk.pool.half_erased_snapshots(&disk.image_id).await?;
+    if ids.is_empty() {
+        return Ok(());
+    }
+    let entries = disk.pool.snapshot_entries(&disk.image_id).await?;
+    match entries.iter().any(|entry| entry.is_named(name) && ids.contains(&entry.id)) {
+        true => Err(half_erased(&format!("snapshot {}@{name}", disk.spec))),
+        false => Ok(()),
+    }
+}
+
+fn half_erased(snapshot: &str) -> Failure {
+    Failure::new(
+        Errno::EPERM,
+        format!("{snapshot} was taken during an erase, so it is half erased; use another snapshot"),
+    )
 }

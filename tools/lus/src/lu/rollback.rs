@@ -209,9 +209,10 @@ async fn roll_back_all(disks: &[Disk], snapshot: &str) -> Result<()> {
     Ok(())
 }
 
-/// Looks up a snapshot, and checks that its size is a whole number of the LU's blocks.
+/// Looks up a snapshot, and checks that it is not half erased, and that its size is a whole number of the LU's blocks.
 async fn find_snapshot(disk: &Disk, snapshot: &str) -> Result<ImageSnapshot> {
     let found = disk.snapshot(snapshot).await?;
+    super::marks::check_not_half_erased(disk, snapshot).await?;
     Size(found.size)
         .in_blocks(disk.lu.block_size)
         .map_err(|why| Failure::invalid(format!("snapshot {}@{snapshot}: {why}", disk.lu.name())))?;
