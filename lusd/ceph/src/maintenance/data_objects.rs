@@ -6,7 +6,7 @@ use std::ops::Range;
 use tokio::task::JoinSet;
 
 use crate::rbd::object_map::{MAP_CHUNK, STATES_PER_BYTE, is_listed, map_name};
-use crate::{Error, ImageHeader, Layout, OwnerNote, Pool, ReadOp, Result};
+use crate::{Error, ImageHeader, Layout, Mark, OwnerNote, Pool, ReadOp, Result};
 
 /// Maximum number of concurrent object lookups.
 const LOOKUPS: usize = 64;
@@ -93,7 +93,8 @@ impl Pool {
     }
 
     /// Repairs the object map of an image whose last lock holder may have died in a rollback, and returns the number of
-    /// objects that it lacked. That holder must be fenced. `progress` gets the objects done and their total.
+    /// objects that it lacked. An image that lacked any gets the [mark](Mark::Rollback) that keeps it from being served.
+    /// That holder must be fenced. `progress` gets the objects done and their total.
     ///
     /// A rollback first replaces the map with the snapshot's. Newer objects that it has not removed yet then read as
     /// zeroes until a write uncovers them, and a repeated rollback skips them. A map that differs from those of all
@@ -115,6 +116,17 @@ impl Pool {
         }
         self.set_owner_note(image_id, note, "1").await?;
         let found = self.list_existing_objects(image_id, progress).await?;
+        if found > 0
+            && !self
+                .image_header(image_id, &[Mark::Rollback.key()])
+                .await?
+                .metadata
+                .contains_key(Mark::Rollback.key())
+        {
+            // Several snapshots can have the same map, so the mark's value is only a placeholder for the advice.
+            self.set_image_metadata(image_id, Mark::Rollback.image_key(), Some(image_id)).await?;
+            self.set_image_metadata(image_id, Mark::Rollback.key(), Some("SNAPSHOT")).await?;
+        }
         self.remove_owner_note(image_id, note, "1").await?;
         Ok(found)
     }
