@@ -41,6 +41,7 @@ pub use fatal::{FatalSignal, on_fatal_signal};
 pub use heap::{heap_bytes, limit_thread_caches, release_heap};
 pub use lusd_completion::{Completed, CompletionQueue, Errno, Mapped, OpBuffers, QueueWaiter};
 pub use maintenance::data_objects::object_name;
+pub use maintenance::first_copy::FirstCopy;
 pub use maintenance::owner_notes::{OwnerNote, OwnerNotes};
 pub use maintenance::preparations::Preparation;
 pub use maintenance::quiesce::SnapshotNotice;

@@ -4,6 +4,7 @@
 mod ceph;
 mod completions;
 pub(crate) mod data_objects;
+pub(crate) mod first_copy;
 pub(crate) mod flatten;
 pub(crate) mod header_watch;
 mod librbd;

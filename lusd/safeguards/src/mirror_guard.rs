@@ -116,6 +116,7 @@ pub async fn remove_unless_mirror_needs(
     force: bool,
 ) -> Result<Option<MirrorWait>> {
     const CAUSE: &str = "the removal of a snapshot";
+    let had_peers = Peers::of(&pool.snapshot_entries(image.id()).await?).is_some();
     match mirror_wait(image, pool, &[entry.id]).await? {
         Some(wait) if !force => return Ok(Some(wait)),
         Some(_) => mark_for_resync(pool, image.id(), CAUSE).await?,
@@ -125,9 +126,11 @@ pub async fn remove_unless_mirror_needs(
         SnapshotKind::Trashed => image.finish_snapshot_removal(entry.id).await?,
         _ => image.remove_snapshot(&entry.name).await?,
     }
-    // The check and the removal are not atomic, so a transfer may have begun between them.
+    // The check and the removal are not atomic, so a transfer, or the mirroring itself, may have begun between them.
     let after = mirror_wait(image, pool, &[entry.id]).await;
-    if matches!(after, Ok(Some(MirrorWait::Transfer)) | Err(_)) {
+    if matches!(after, Ok(Some(MirrorWait::Transfer)) | Err(_))
+        || (!had_peers && matches!(after, Ok(Some(_))))
+    {
         mark_for_resync(pool, image.id(), CAUSE).await?;
     }
     Ok(None)

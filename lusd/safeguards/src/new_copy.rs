@@ -16,7 +16,9 @@
 
 use std::fmt;
 
-use lusd_ceph::{Errno, Error, Image, ImageHeader, MirrorState, Pool, ReadOp, Result, SnapshotKind, WriteOp};
+use lusd_ceph::{
+    Errno, Error, FirstCopy, Image, ImageHeader, MirrorState, Pool, ReadOp, Result, SnapshotKind, WriteOp,
+};
 
 use crate::promotion::{MirroredImage, forget_promotion};
 use crate::protection::may_be_in_transfer;
@@ -159,6 +161,8 @@ pub async fn start_copy(image: &Image, pool: &Pool) -> Result<Option<Replacement
         pool.require_room().await?;
         forget_promotion(pool, id).await?;
         stamp(pool, id).await?;
+        // A disk without an owner has only the check above.
+        pool.replace_first_copy(id, pool.first_copy(id).await?.as_ref(), &FirstCopy::Checked).await?;
         image.enable_mirroring().await?;
     }
     let Some(global_id) = pool.mirror_id(id).await? else { return Ok(None) };

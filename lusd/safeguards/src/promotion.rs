@@ -391,8 +391,11 @@ impl MirroredImage {
         // A restarted rbd-mirror removes the snapshot of a transfer that shows no progress, but may have written objects.
         // rbd-mirror then takes that transfer's user snapshots again, before the mirror snapshot.
         let newest = entries.iter().rfind(|entry| entry.mirror.is_some()).map_or(0, |entry| entry.id);
+        // The mark of a first copy that a snapshot has spoiled arrives only with a later stamp.
+        let is_unchecked = entries[..at].iter().any(|entry| entry.kind == SnapshotKind::User)
+            && self.foreign_stamp().is_none_or(|stamp| !stamp.follows_first_copy());
         if let DataState::Consistent(time_us) = plan.data
-            && self.pool.snapshot_sequence(&self.id).await? > newest
+            && (is_unchecked || self.pool.snapshot_sequence(&self.id).await? > newest)
         {
             plan.data = DataState::Likely(time_us);
         }

@@ -11,6 +11,7 @@ use std::time::SystemTime;
 use lusd_ceph::{Image, ImageHeader, MIRRORING, Pool, ReadOp, Result, SnapshotEntry, SnapshotKind};
 
 use crate::promotion::record_arrival;
+use crate::resync::mark_unchecked_first_copy;
 
 /// The omap key that `rbd_mirroring` has while the pool's mirroring is enabled.
 const MODE_KEY: &str = "mirror_mode";
@@ -93,6 +94,11 @@ impl Stamp {
         Self { image_id: image_id.to_owned(), full_copy_id: NOT_TAKEN, ..Self::default() }
     }
 
+    /// Whether the stamp was written after the first mirror snapshot, when the owner had judged that.
+    pub(crate) fn follows_first_copy(&self) -> bool {
+        self.full_copy_id != NOT_TAKEN
+    }
+
     /// Replaces the stamp of the image, which must be in `pool`.
     pub(crate) async fn store(self, pool: &Pool) -> Result<()> {
         pool.set_image_metadata(&self.image_id, STAMP_KEY, Some(&self.to_string())).await
@@ -107,8 +113,18 @@ pub async fn stamp_snapshots(image: &Image, pool: &Pool) {
     if let Err(error) = record_arrival(pool, image.id()).await {
         tracing::warn!(%error, "cannot check how the image was promoted");
     }
+    if let Err(error) = mark_unchecked_first_copy(pool, image.id(), true).await {
+        tracing::debug!(%error, "cannot check how mirroring has begun; the next snapshot repeats that");
+    }
     while let Some(notice) = notices.recv().await {
-        if let Err(error) = stamp(pool, image.id()).await {
+        // A stamp makes the other site trust its first copy, so the mark must precede it.
+        let stamped = async {
+            if pool_has_mirroring(pool).await? {
+                mark_unchecked_first_copy(pool, image.id(), false).await?;
+            }
+            stamp(pool, image.id()).await
+        };
+        if let Err(error) = stamped.await {
             tracing::debug!(%error, "cannot record the time of a snapshot; the other site will show an earlier one");
         }
         drop(notice);

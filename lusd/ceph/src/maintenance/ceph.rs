@@ -38,6 +38,8 @@ pub(crate) trait Ceph: Clone + Send + Sync + 'static {
     fn is_erasing(&self) -> impl Future<Output = Result<bool>> + Send;
     /// Returns why a mirror snapshot would leave wrong data at another site.
     fn mirror_refusal(&self) -> impl Future<Output = Result<Option<SnapshotRefusal>>> + Send;
+    /// Records that a first mirror snapshot has been taken safely, if that is so.
+    fn confirm_first_copy(&self) -> impl Future<Output = Result<()>> + Send;
 
     fn snapshot_sequence(&self) -> impl Future<Output = Result<u64>> + Send;
     fn snapshot_ids(&self) -> impl Future<Output = Result<Vec<u64>>> + Send;

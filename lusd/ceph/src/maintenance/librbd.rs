@@ -88,6 +88,10 @@ impl Ceph for Librbd {
         mirror_snapshots::refusal(&Image { inner }).await
     }
 
+    async fn confirm_first_copy(&self) -> Result<()> {
+        self.pool.confirm_first_copy(&self.image_id).await
+    }
+
     async fn snapshot_sequence(&self) -> Result<u64> {
         self.pool.snapshot_sequence(&self.image_id).await
     }

@@ -19,7 +19,7 @@ use tokio::time::Instant;
 
 use super::notification::RequestId;
 use super::refusal::SnapshotRefusal;
-use crate::{Image, ImageHeader, OwnerNote, Pool, Result, SnapshotEntry, SnapshotKind};
+use crate::{FirstCopy, Image, ImageHeader, OwnerNote, Pool, Result, SnapshotEntry, SnapshotKind};
 
 /// How long a request counts without a completion. Its requester repeats it every 30 s while it is queued.
 const REQUEST_LIFETIME: Duration = Duration::from_secs(120);
@@ -57,7 +57,11 @@ pub(super) async fn refusal(image: &Image) -> Result<Option<SnapshotRefusal>> {
         if header.head_parent().is_some() {
             return Ok(Some(SnapshotRefusal::Clone));
         }
-        return Ok(pool.has_untrimmed_snapshots(id).await?.then_some(SnapshotRefusal::Untrimmed));
+        if pool.has_untrimmed_snapshots(id).await? {
+            return Ok(Some(SnapshotRefusal::Untrimmed));
+        }
+        pool.set_owner_note(id, OwnerNote::FirstCopy, &FirstCopy::allowed(&entries).to_string()).await?;
+        return Ok(None);
     };
     if is_at_limit(&entries, LIMIT_MIN) && is_at_limit(&entries, limit(pool, &header).await?) {
         return Ok(Some(SnapshotRefusal::Backlog));

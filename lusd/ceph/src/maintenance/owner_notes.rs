@@ -43,7 +43,7 @@ const KEYS: [(OwnerNote, &str); 10] = [
 ];
 
 impl OwnerNote {
-    fn key(self) -> &'static str {
+    pub(super) fn key(self) -> &'static str {
         KEYS.iter().find(|(note, _)| *note == self).map_or("lus_unknown", |(_, key)| key)
     }
 }

@@ -231,6 +231,7 @@ impl<C: Ceph> HeaderWatch<C> {
         let quiesces = &self.quiesces;
         let _turn = quiesces.turn.lock();
         let verdict = self.prepare_snapshot(&image);
+        let is_for_mirror = quiesces.mirror_requests.any();
         if let Err(refusal) = verdict {
             self.hold.release();
             // A schedule of mirror snapshots asks again in each interval.
@@ -258,6 +259,10 @@ impl<C: Ceph> HeaderWatch<C> {
         };
         if verdict.is_ok() {
             self.hold.end(announce, quiesces.timeouts.announcement);
+        }
+        if verdict.is_ok() && is_for_mirror {
+            // After a failure, the copy counts as unchecked.
+            let _ = self.ask(quiesces.timeouts.flush, |ceph| async move { ceph.confirm_first_copy().await });
         }
     }
 

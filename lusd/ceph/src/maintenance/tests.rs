@@ -213,6 +213,10 @@ impl Ceph for Fake {
         self.call("check mirror").await.map(|()| self.state().mirror_refusal)
     }
 
+    async fn confirm_first_copy(&self) -> Result<()> {
+        Ok(())
+    }
+
     async fn snapshot_sequence(&self) -> Result<u64> {
         let sequence = self.state().snapshots.last().copied().unwrap_or(0);
         self.call("read sequence").await.map(|()| sequence)
