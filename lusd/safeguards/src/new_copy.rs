@@ -15,13 +15,15 @@
 //! Invariant: the note is open from before the first step until after the last, and each function can be repeated.
 
 use std::fmt;
+use std::time::Duration;
 
 use lusd_ceph::{
-    Errno, Error, FirstCopy, Image, ImageHeader, MirrorState, Pool, ReadOp, Result, SnapshotKind, WriteOp,
+    Errno, Error, FirstCopy, Image, ImageHeader, MirrorState, Pool, ReadOp, Result, SnapshotEntry,
+    SnapshotKind, WriteOp,
 };
 
 use crate::promotion::{MirroredImage, forget_promotion};
-use crate::protection::may_be_in_transfer;
+use crate::protection::{may_be_in_transfer, was_peer_seen_after};
 use crate::resync::{RESYNC_KEY, mark_for_resync, resync_mark};
 use crate::stamp::{Stamp, stamp};
 
@@ -108,8 +110,17 @@ pub async fn replacement(image: &Image, pool: &Pool) -> Result<Option<Replacemen
     Ok(Some(if is_awaited { Replacement::AwaitedResync } else { Replacement::NewCopy }))
 }
 
+/// Whether another site may have begun its resync. One that was interrupted can leave no report, so every site that was in
+/// contact since the promotion counts, unless it reports that it still has its own image.
 async fn is_followed(image: &Image, pool: &Pool) -> Result<bool> {
-    Ok(pool.is_watched_by_mirror(image.id()).await? || image.peer_reports().await?.show_following())
+    let reports = image.peer_reports().await?;
+    if pool.is_watched_by_mirror(image.id()).await? || reports.show_following() {
+        return Ok(true);
+    }
+    let entries = pool.snapshot_entries(image.id()).await?;
+    let oldest = SnapshotEntry::since_promotion(&entries).iter().find(|entry| entry.mirror.is_some());
+    let since = Duration::from_micros(oldest.map_or(0, |entry| entry.created_us));
+    Ok(!reports.show_diverged_sites() && was_peer_seen_after(pool, since).await?)
 }
 
 /// Marks the present copy of a primary image as spoiled by the change that `cause` names. For a [`Replacement::NewCopy`], the

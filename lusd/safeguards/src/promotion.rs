@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use lusd_ceph::{
     Errno, Error, Features, HistoryEdit, Image, ImageHeader, ImageLocation, MirrorHistory, MirrorState,
-    OpenMode, Pool, Result, SnapshotEntry, WriteOp,
+    OpenMode, Pool, Result, SnapshotEntry, SnapshotKind, WriteOp,
 };
 use tokio::time::{Instant, sleep, timeout};
 

@@ -95,9 +95,14 @@ pub async fn may_be_in_transfer(image: &Image, pool: &Pool) -> Result<bool> {
     if is_watched || reports.show_idle_sites() {
         return Ok(is_watched);
     }
+    was_peer_seen_after(pool, Duration::from_micros(next.created_us).saturating_sub(CONTACT_GAP)).await
+}
+
+/// Whether another site's rbd-mirror may have been in contact with the pool after `time`, since the Unix epoch.
+pub(crate) async fn was_peer_seen_after(pool: &Pool, time: Duration) -> Result<bool> {
     match pool.peers_last_seen().await {
         Err(error) if error.is_permission_denied() => Ok(true),
-        seen => Ok(Duration::from_micros(next.created_us) <= seen? + CONTACT_GAP),
+        seen => Ok(seen? > time),
     }
 }
 

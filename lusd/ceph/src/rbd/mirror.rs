@@ -15,6 +15,8 @@ use crate::{
 const PAGE: usize = 256;
 /// The status description that rbd-mirror reports for an image that is primary at its own site.
 const PRIMARY: &str = "local image is primary";
+/// A word of the status description for an image that needs a resync.
+const SPLIT_BRAIN: &str = "split-brain";
 /// The field that the description has while rbd-mirror is replaying a journal.
 const IS_REPLAYING_JOURNAL: &str = "entries_behind_primary";
 /// The status description that librbd makes up for a site without a report.
@@ -76,6 +78,12 @@ impl PeerReports {
     /// Whether no site has reported anything.
     pub fn are_missing(&self) -> bool {
         self.sites.iter().all(|(report, _)| report.is_empty() || report == NOT_FOUND)
+    }
+
+    /// Whether there are reports, and each shows that its site still has an image that it has written itself.
+    pub fn show_diverged_sites(&self) -> bool {
+        !self.sites.is_empty()
+            && self.sites.iter().all(|(report, _)| report == PRIMARY || report.contains(SPLIT_BRAIN))
     }
 
     /// Whether another site has last reported that it copies snapshots from here.
