@@ -6,7 +6,7 @@ use std::ops::Range;
 use tokio::task::JoinSet;
 
 use crate::rbd::object_map::{MAP_CHUNK, STATES_PER_BYTE, is_listed, map_name};
-use crate::{Error, ImageHeader, Layout, Mark, OwnerNote, Pool, ReadOp, Result};
+use crate::{Error, ImageHeader, Layout, Mark, OwnerNote, Pool, ReadOp, Result, SnapshotEntry};
 
 /// Maximum number of concurrent object lookups.
 const LOOKUPS: usize = 64;
@@ -63,21 +63,28 @@ impl<'a> DataObjects<'a> {
 
     /// Marks these objects as changed, except for those that are neither listed nor exist. Each number comes with the
     /// object's state in the map. Returns how many were marked.
-    pub(crate) async fn mark_existing(&self, mut objects: Vec<(u64, u8)>) -> Result<u64> {
+    pub(crate) async fn mark_existing(&self, objects: Vec<(u64, u8)>) -> Result<u64> {
+        let objects = self.listed_or_existing(objects).await?;
+        self.pool.mark_each_changed(&self.map, &objects).await?;
+        Ok(objects.len() as u64)
+    }
+
+    async fn listed_or_existing(&self, mut objects: Vec<(u64, u8)>) -> Result<Vec<(u64, u8)>> {
         let unlisted = objects.iter().filter(|(_, state)| !is_listed(*state)).map(|(number, _)| *number);
         let missing = BTreeSet::from_iter(missing(&self.data, &self.header, unlisted.collect()).await?);
         objects.retain(|(number, _)| !missing.contains(number));
-        self.pool.mark_each_changed(&self.map, &objects).await?;
-        Ok(objects.len() as u64)
+        Ok(objects)
     }
 }
 
 impl Pool {
     /// Enters the objects that exist in an image's stored object map, and returns how many it lacked. This asks the OSDs
-    /// about each unlisted object. `progress` gets the objects done and their total.
+    /// about each unlisted object. With `marks_rollback`, the image gets that mark before the map changes. `progress` gets
+    /// the objects done and their total.
     pub(crate) async fn list_existing_objects(
         &self,
         image_id: &str,
+        marks_rollback: bool,
         mut progress: impl FnMut(u64, u64),
     ) -> Result<u64> {
         let objects = DataObjects::of(self, image_id).await?;
@@ -86,7 +93,12 @@ impl Pool {
             let end = total.min(first + SCAN_STEP);
             let mut unlisted = self.unchanged_objects(&objects.map, first..end).await?;
             unlisted.retain(|(_, state)| !is_listed(*state));
-            found += objects.mark_existing(unlisted).await?;
+            let existing = objects.listed_or_existing(unlisted).await?;
+            if marks_rollback && found == 0 && !existing.is_empty() {
+                self.mark_rollback(image_id).await?;
+            }
+            self.mark_each_changed(&objects.map, &existing).await?;
+            found += existing.len() as u64;
             progress(end, total);
         }
         Ok(found)
@@ -110,23 +122,14 @@ impl Pool {
     ) -> Result<u64> {
         let note = OwnerNote::RepairingMap;
         // Another repair sets the note before it changes the map, so the note must be read last.
-        if !self.has_map_of_snapshot(image_id).await? && self.owner_notes(image_id).await?.get(note).is_none()
-        {
+        let equal = self.snapshot_with_same_map(image_id).await?;
+        if equal.is_none() && self.owner_notes(image_id).await?.get(note).is_none() {
             return Ok(0);
         }
         self.set_owner_note(image_id, note, "1").await?;
-        let found = self.list_existing_objects(image_id, progress).await?;
-        if found > 0
-            && !self
-                .image_header(image_id, &[Mark::Rollback.key()])
-                .await?
-                .metadata
-                .contains_key(Mark::Rollback.key())
-        {
-            // Several snapshots can have the same map, so the mark's value is only a placeholder for the advice.
-            self.set_image_metadata(image_id, Mark::Rollback.image_key(), Some(image_id)).await?;
-            self.set_image_metadata(image_id, Mark::Rollback.key(), Some("SNAPSHOT")).await?;
-        }
+        // An invalid map lacks objects without any rollback.
+        let is_proof = equal.is_none_or(|snapshot| snapshot.has_valid_object_map);
+        let found = self.list_existing_objects(image_id, is_proof, progress).await?;
         self.remove_owner_note(image_id, note, "1").await?;
         Ok(found)
     }
@@ -141,18 +144,29 @@ impl Pool {
         if self.image_header(image_id, &[]).await?.head_parent().is_some() {
             return Ok(0);
         }
-        self.list_existing_objects(image_id, |_, _| ()).await
+        self.list_existing_objects(image_id, false, |_, _| ()).await
     }
 
-    /// Returns whether an image's object map equals that of one of its snapshots.
-    async fn has_map_of_snapshot(&self, image_id: &str) -> Result<bool> {
+    /// Sets the mark of a rollback, unless `lus` has done so.
+    async fn mark_rollback(&self, image_id: &str) -> Result<()> {
+        let key = Mark::Rollback.key();
+        if self.image_header(image_id, &[key]).await?.metadata.contains_key(key) {
+            return Ok(());
+        }
+        self.set_image_metadata(image_id, Mark::Rollback.image_key(), Some(image_id)).await?;
+        // Several snapshots can have the same map, so the value is only a placeholder for the advice.
+        self.set_image_metadata(image_id, key, Some("SNAPSHOT")).await
+    }
+
+    /// Returns the newest snapshot whose object map equals that of the image.
+    async fn snapshot_with_same_map(&self, image_id: &str) -> Result<Option<SnapshotEntry>> {
         let head = map_name(image_id, None);
-        for snapshot in self.snapshot_entries(image_id).await?.iter().rev() {
+        for snapshot in self.snapshot_entries(image_id).await?.into_iter().rev() {
             if self.maps_are_equal(&head, &map_name(image_id, Some(snapshot.id))).await? {
-                return Ok(true);
+                return Ok(Some(snapshot));
             }
         }
-        Ok(false)
+        Ok(None)
     }
 
     /// A missing map equals no other.

@@ -117,7 +117,7 @@ impl Ceph for Librbd {
     }
 
     async fn list_existing_objects(&self) -> Result<()> {
-        self.pool.list_existing_objects(&self.image_id, |_, _| ()).await.map(drop)
+        self.pool.list_existing_objects(&self.image_id, false, |_, _| ()).await.map(drop)
     }
 
     async fn mark_clean_objects_changed(

@@ -109,8 +109,9 @@ impl Attempt<'_> {
             map.fenced_at(addr).is_some() || self.facts.fenced.as_ref().is_some_and(|it| it.addr == *addr)
         };
         let header = self.image()?.header();
-        if !locker.addr.as_ref().is_some_and(is_known) {
-            self.repair_rollback().await?;
+        if !locker.addr.as_ref().is_some_and(is_known) && self.repair_rollback().await? > 0 {
+            // The image may now have the mark of a rollback.
+            self.facts.image = None;
         }
         if header.ancestors().is_empty() || !lusd_ceph::flatten_skips_listed_objects() {
             return Ok(());
