@@ -172,9 +172,12 @@ pub async fn start_copy(image: &Image, pool: &Pool) -> Result<Option<Replacement
         pool.require_room().await?;
         forget_promotion(pool, id).await?;
         stamp(pool, id).await?;
-        // A disk without an owner has only the check above.
-        pool.replace_first_copy(id, pool.first_copy(id).await?.as_ref(), &FirstCopy::Checked).await?;
+        let before = pool.first_copy(id).await?;
         image.enable_mirroring().await?;
+        // A disk without an owner has only the check above. An owner has changed the note.
+        if let Some(global_id) = pool.mirror_id(id).await? {
+            pool.replace_first_copy(id, before.as_ref(), &FirstCopy::Known(global_id)).await?;
+        }
     }
     let Some(global_id) = pool.mirror_id(id).await? else { return Ok(None) };
     restore_schedule(pool, id, std::mem::take(&mut note.schedule)).await?;

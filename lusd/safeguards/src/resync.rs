@@ -44,7 +44,7 @@ pub(crate) async fn mark_unchecked_first_copy(pool: &Pool, image_id: &str, is_st
     if note.as_ref() == Some(&known) {
         return Ok(());
     }
-    if note.as_ref().is_some_and(|note| *note != FirstCopy::Checked)
+    if note.is_some()
         && (entries[..first].iter().any(|entry| entry.kind != SnapshotKind::Mirror)
             || pool.image_header(image_id, &[]).await?.head_parent().is_some())
     {

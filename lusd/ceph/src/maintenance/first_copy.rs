@@ -5,12 +5,15 @@
 //! [the note](OwnerNote::FirstCopy) does not vouch for therefore has an unchecked copy.
 //!
 //! ```text
-//!   Unmirrored, or Known ─► allowed by the owner: Allowed ─► taken: Checked ─► listed with its global ID: Known
+//!   Unmirrored, or Known ─► allowed by the owner: Allowed ─► taken safely: Known
 //! ```
 
 use std::fmt;
 
 use crate::{Errno, Image, OwnerNote, Pool, Result, SnapshotEntry, SnapshotKind, WriteOp};
+
+/// Begins the name of a primary mirror snapshot. The global ID and a dot follow (`CreatePrimaryRequest`).
+const PRIMARY_PREFIX: &str = ".mirror.primary.";
 
 /// The value of [`OwnerNote::FirstCopy`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -19,8 +22,6 @@ pub enum FirstCopy {
     Unmirrored,
     /// The owner has allowed a first mirror snapshot while the image had these other snapshots.
     Allowed(String),
-    /// The first mirror snapshot is safe, but its global ID was not known yet.
-    Checked,
     /// Nothing is left to check for this global ID.
     Known(String),
 }
@@ -30,7 +31,6 @@ impl fmt::Display for FirstCopy {
         match self {
             Self::Unmirrored => f.write_str("unmirrored"),
             Self::Allowed(snapshots) => write!(f, "allowed {snapshots}"),
-            Self::Checked => f.write_str("checked"),
             Self::Known(global_id) => f.write_str(global_id),
         }
     }
@@ -41,7 +41,6 @@ impl FirstCopy {
         match (text, text.strip_prefix("allowed ")) {
             (_, Some(snapshots)) => Self::Allowed(snapshots.to_owned()),
             ("unmirrored", _) => Self::Unmirrored,
-            ("checked", _) => Self::Checked,
             _ => Self::Known(text.to_owned()),
         }
     }
@@ -85,9 +84,14 @@ impl Pool {
         let Some(allowed @ FirstCopy::Allowed(_)) = self.first_copy(image_id).await? else { return Ok(()) };
         let entries = self.snapshot_entries(image_id).await?;
         let Some(first) = entries.iter().position(|entry| entry.mirror.is_some()) else { return Ok(()) };
-        match FirstCopy::allowed(&entries[..first]) == allowed {
-            true => self.replace_first_copy(image_id, Some(&allowed), &FirstCopy::Checked).await,
-            false => Ok(()),
+        // librbd lists the global ID only after this snapshot.
+        let global_id =
+            entries[first].name.strip_prefix(PRIMARY_PREFIX).and_then(|rest| rest.split('.').next());
+        match global_id.filter(|_| FirstCopy::allowed(&entries[..first]) == allowed) {
+            Some(id) => {
+                self.replace_first_copy(image_id, Some(&allowed), &FirstCopy::Known(id.to_owned())).await
+            }
+            None => Ok(()),
         }
     }
 }
@@ -105,7 +109,7 @@ mod tests {
             FirstCopy::allowed(&[entry(4, SnapshotKind::User), entry(7, SnapshotKind::Trashed)])
         );
         assert_ne!(allowed, FirstCopy::allowed(&[entry(4, SnapshotKind::User)]));
-        let others = [FirstCopy::Unmirrored, FirstCopy::Checked, FirstCopy::Known("6e1f".to_owned())];
+        let others = [FirstCopy::Unmirrored, FirstCopy::Known("6e1f".to_owned())];
         for note in others.into_iter().chain([allowed, FirstCopy::allowed(&[])]) {
             assert_eq!(FirstCopy::parse(&note.to_string()), note);
         }
