@@ -127,8 +127,8 @@ impl Pool {
             return Ok(0);
         }
         self.set_owner_note(image_id, note, "1").await?;
-        // An invalid map lacks objects without any rollback.
-        let is_proof = equal.is_none_or(|snapshot| snapshot.has_valid_object_map);
+        // An invalid map lacks objects without any rollback. A repair that has changed the map has set the mark already.
+        let is_proof = equal.is_some_and(|snapshot| snapshot.has_valid_object_map);
         let found = self.list_existing_objects(image_id, is_proof, progress).await?;
         self.remove_owner_note(image_id, note, "1").await?;
         Ok(found)

@@ -51,7 +51,7 @@ pub fn quarantine_reason(image: &ImageSpec, chain: &Chain, block_size: BlockSize
     let resume = command!("lus lu snap rollback {} {} --yes-i-really-mean-it", image, snapshot);
     let accept = command!("lus lu reacquire {} --yes-i-really-mean-it", image);
     Some(format!(
-        "its image is half rolled back; to finish the rollback: {resume}; if that snapshot is gone, to serve the mixed \
+        "its image is half rolled back; to finish the rollback: {resume}; or to serve the mixed \
          data: {accept}"
     ))
 }

@@ -17,7 +17,7 @@ use crate::cli::error::{Failure, Result};
 
 /// How long a command waits for one pool.
 const TIMEOUT: Duration = Duration::from_secs(20);
-/// How long a command waits for the pools that only get the list of pools. Their writes stay in flight afterwards.
+/// How long a command waits for the pools that only get the list of pools.
 const LIST_TIMEOUT: Duration = Duration::from_secs(1);
 /// The prefix of the key that says when a pool last had disks. The pool's ID follows.
 const POOL_PREFIX: &str = "pool/";
@@ -52,7 +52,7 @@ pub(crate) async fn write(session: &Session, map: &LusMap, mappings: Vec<&LunMap
         }
     }
     if !pools.is_empty() {
-        list_pools(session, map).await;
+        list_pools(session, map, pools_of(map)).await;
     }
     Ok(())
 }
@@ -80,22 +80,35 @@ async fn write_in(session: &Session, pool_id: Option<u64>, name: &str, notes: &N
     }
 }
 
-/// Tells each pool of `map` about the others, so that a restore notices if one has been removed with its notes.
-async fn list_pools(session: &Session, map: &LusMap) {
-    let pools = BTreeMap::from_iter(map.lus().filter_map(|lu| match &lu.backend {
-        Backend::Rbd { image, .. } => Some((lu.pool_id?, image.pool().to_owned())),
+/// The names of the pools of the disks, by ID.
+fn pools_of(map: &LusMap) -> BTreeMap<u64, &str> {
+    BTreeMap::from_iter(map.lus().filter_map(|lu| match &lu.backend {
+        Backend::Rbd { image, .. } => Some((lu.pool_id?, image.pool())),
         Backend::Ram { .. } | Backend::Null { .. } => None,
-    }));
+    }))
+}
+
+/// Lists the pools of both maps in each of them, if they differ. A restore then notices a pool that was removed with its notes.
+pub(crate) async fn note_changed_pools(session: &Session, before: &LusMap, after: &LusMap) {
+    let (mut pools, new) = (pools_of(before), pools_of(after));
+    if after.meta().is_enabled() && !pools.keys().eq(new.keys()) {
+        pools.extend(new);
+        list_pools(session, after, pools).await;
+    }
+}
+
+/// Tells each of `pools` about the others. A pool that fails gets the list with the next mapping.
+async fn list_pools(session: &Session, map: &LusMap, pools: BTreeMap<u64, &str>) {
     if pools.len() < 2 {
         return;
     }
     let entry = |(id, name)| (format!("{POOL_PREFIX}{id}"), format!("{}\n{name}", EndNote::of(map)));
     let (list, mut tasks) = (Vec::from_iter(pools.iter().map(entry)), JoinSet::new());
-    for (id, name) in pools {
+    for id in pools.into_keys() {
         let (cluster, object) = (session.cluster.clone(), BeginNote::object(session.lus_pool()));
         let write = WriteOp::new().create(false).omap_set(list.clone());
         tasks.spawn(async move {
-            Ok::<_, Failure>(open(&cluster, Some(id), &name).await?.write(&object, write).await?)
+            Ok::<_, Failure>(open(&cluster, Some(id), "").await?.write(&object, write).await?)
         });
     }
     let _ = timeout(LIST_TIMEOUT, tasks.join_all()).await;
@@ -112,14 +125,17 @@ pub(crate) async fn read(session: &Session, backup: &LusMap) -> Result<(Vec<Begi
         let read = async move { Ok(cluster.pool_by_id(id, None).await?.snapshot(&object, "").await?.omap) };
         tasks.spawn(async move { (id, in_time(read).await) });
     }
+    let as_removed = |name: &str| format!("{name} (it was removed)");
     let removed = |key: &str, raw: &[u8]| {
         let id = key.strip_prefix(POOL_PREFIX)?.parse().ok()?;
         let (since, name) = str::from_utf8(raw).ok()?.split_once('\n')?;
         let is_missed =
             pools.name(id).is_none() && EndNote::parse(since.as_bytes())?.may_be_newer_than(backup);
-        is_missed.then(|| format!("{name} (it was removed)"))
+        is_missed.then(|| as_removed(name))
     };
-    let (mut notes, mut unread) = (Vec::new(), BTreeSet::new());
+    let is_gone = |id: &u64| i64::try_from(*id).is_ok_and(|id| pools.name(id).is_none());
+    let gone = pools_of(backup).into_iter().filter(|(id, _)| is_gone(id)).map(|(_, name)| as_removed(name));
+    let (mut notes, mut unread) = (Vec::new(), BTreeSet::from_iter(gone));
     for (id, found) in tasks.join_all().await {
         match found {
             Ok(found) => {

@@ -35,17 +35,19 @@ pub(super) async fn drop_from_parent((pool, id): (&Pool, &str), (from, old_id): 
     Ok(())
 }
 
-/// Checks that an image that is about to become a disk has no mark from another image, and no half erased parent.
+/// Checks that an image that is about to become a disk has no mark from another image, and no half erased ancestor.
 ///
 /// # Errors
 /// EPERM, with a command for each way in which the image can have been made.
 pub(super) async fn check_not_copied(pool: &Pool, spec: &ImageSpec, image_id: &str) -> Result<()> {
     let header = read(pool, image_id).await?;
-    if let Some(link) = header.head_parent() {
+    let mut next = header.head_parent().cloned();
+    while let Some(link) = next {
         let parents = pool.cluster().pool_by_id(link.pool_id, Some(&link.namespace)).await?;
         if parents.half_erased_snapshots(&link.image_id).await?.contains(&link.snapshot_id) {
-            return Err(half_erased(&format!("the snapshot from which {spec} is cloned")));
+            return Err(half_erased(&format!("a snapshot from which {spec} is cloned")));
         }
+        next = parents.image_header(&link.image_id, &[]).await?.head_parent().cloned();
     }
     let is_copied = |mark: &Mark| {
         header.metadata.contains_key(mark.key()) && names_another_image(&header, *mark, image_id)

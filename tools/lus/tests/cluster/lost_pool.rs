@@ -211,14 +211,12 @@ fn number_of_a_disk_in_a_removed_namespace_goes_to_no_other_disk() {
 #[test]
 fn restore_asks_if_the_notes_of_a_pool_are_removed_or_cannot_be_read() {
     let (mut site, pool) = (Site::new(), unique("removed"));
-    site.disk("stays");
     site.back_up("nightly");
     site.f.mon(json!({"prefix": "osd pool create", "pool": pool, "pg_num": 1}));
-    for line in
-        ["lu create DISK 4M".to_owned(), format!("lun map {TARGET} DISK"), format!("lu rm DISK {SURE}")]
-    {
-        site.run(&line.replace("DISK", &format!("{pool}/gone")));
-    }
+    site.run(&format!("lu create {pool}/gone 4M"));
+    site.run(&format!("lun map {TARGET} {pool}/gone"));
+    site.disk("stays");
+    site.run(&format!("lu rm {pool}/gone {SURE}"));
     site.f.mon(json!({"prefix": "osd pool delete", "pool": pool, "pool2": pool, "yes_i_really_really_mean_it": true}));
     site.lose_map();
     let (restore, (user, without_images)) =

@@ -104,7 +104,7 @@ fn describe_unread(unread: BTreeSet<String>) -> Option<String> {
     (!unread.is_empty()).then(|| {
         format!(
             "the LUNs that the disks of these pools have got since the backup are unknown: {}; a host that still has such \
-             a LUN would write to the next disk that gets its number, so log those hosts out, or wait until the pool answers",
+             a LUN would write to the next disk that gets its number, so log those hosts out, unless the pool will answer again",
             first_few(unread.into_iter())
         )
     })
