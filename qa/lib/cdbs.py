@@ -16,7 +16,7 @@ class Host:
     def __init__(self, url, initiator):
         pipe = subprocess.PIPE
         self.name = initiator.rsplit(":", 1)[1]
-        self.child = qa.spawn([qa.client("cdb"), url, initiator], stdin=pipe, stdout=pipe, stderr=subprocess.STDOUT, text=True)
+        self.child = qa.spawn([qa.client("cdb"), url, initiator], stdin=pipe, stdout=pipe, text=True)
 
     def send(self, cdb, data_in=0, data_out=b""):
         """(outcome, data-in) of one command; the outcome is `good`, `KEY/ASC/ASCQ`, `status XX`, or None where the session has ended."""
