@@ -77,6 +77,7 @@ EXTRA: dict[str, tuple[Group, ...]] = {
     "rpm": (*_SYSTEM, _named("rpmlint")),
     "second-copies": (packages.MIRROR,),
     "site": (packages.MIRROR,),
+    "mirror-restarts": (packages.MIRROR,),
     "site-loss": (packages.MIRROR,),
     "site-oracle": (packages.MIRROR,),
     "stretch": ({"nftables": "nft"},),

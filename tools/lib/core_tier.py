@@ -14,7 +14,7 @@ _BASE = (
 _DATA = (
     *("qa differential", "qa native-faults", "qa native-stalls", "qa full-pool", "qa group-snapshots", "qa operations", "qa zero-detection"),
     *("qa slow-path", "qa paused-host", "qa moved-copy", "qa site-loss", "qa rbd-commands", "suite durability", "suite stale-write"),
-    *("qa map-backup", "qa recovery-sample", "qa other-clients", "qa site-oracle"),
+    *("qa map-backup", "qa recovery-sample", "qa other-clients", "qa site-oracle", "qa mirror-restarts"),
 )
 _AVAILABILITY = ("qa outages", "qa partitions", "qa two-daemons", "qa crashing-disk", "qa hung-data-pool", "qa many-lus", "suite failover")
 _ACCESS = ("qa revocation", "qa address-rules", "qa withdrawn-keys", "qa admission", "suite auth", "suite admin-model")

@@ -229,8 +229,9 @@ codes! {
          LU --yes-i-really-mean-it, which replaces the copy. That deletes the other site's image, so save it first if the disk was \
          promoted here";
     MirrorResync "LUS_MIRROR_RESYNC" Warn, "1 mirrored disk needs a resync", "{} mirrored disks need a resync",
-        "the copy may have wrong data, as after a rollback, a shrink or a flatten by release 1.0.0-rc.1 or earlier", "at the primary \
-         site, run lus lu resync LU --yes-i-really-mean-it. If the copy has been promoted since, first save the other site's image, \
+        "the copy may have wrong data, as after a crash of rbd-mirror in a transfer, or a rollback, a shrink or a flatten by \
+         release 1.0.0-rc.1 or earlier", "at the primary site, \
+         run lus lu resync LU --yes-i-really-mean-it. If the copy has been promoted since, first save the other site's image, \
          which the resync erases";
     MirrorNoCopy "LUS_MIRROR_NO_COPY" Warn, "1 mirrored disk has no safe copy", "{} mirrored disks have no safe copy",
         "the disk might not survive the loss of this site, because the other site has not finished its first copy or a resync, or \

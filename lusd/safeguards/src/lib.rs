@@ -3,6 +3,7 @@
 //! - `mirror_guard` delays the removal of a snapshot that rbd-mirror still needs.
 //! - `new_copy` replaces the copy around a change that rbd-mirror would copy wrongly.
 //! - `resync` marks an image whose copy may be wrong, where it cannot be replaced first.
+//! - `resumed` detects a transfer that rbd-mirror may have resumed wrongly.
 //! - `stamp` sends the time of each mirror snapshot to the other site.
 //! - `confirmed` tells the other site which group snapshots are from one moment.
 //! - `protection` tells whether a primary has a dependable and recent copy.
@@ -19,6 +20,7 @@ mod mirror_guard;
 mod new_copy;
 mod promotion;
 mod protection;
+mod resumed;
 mod resync;
 mod stamp;
 

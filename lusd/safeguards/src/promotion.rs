@@ -28,6 +28,7 @@ use tokio::time::{Instant, sleep, timeout};
 use self::plan::Plan;
 use crate::confirmed::{CONFIRMED_KEY, is_confirmed};
 use crate::mirror_guard::sync_point;
+use crate::resumed::{WATCHED_KEY, forget_replayers, has_unwatched_restart};
 use crate::resync::{RESYNC_KEY, resync_mark};
 use crate::stamp::{STAMP_KEY, Stamp, is_awaited, stamp};
 
@@ -54,7 +55,7 @@ pub enum DataState {
     Complete,
     /// The data is from one moment, which is not earlier than this time.
     Consistent(Option<u64>),
-    /// As `Consistent`, unless rbd-mirror was restarted during one of its last two transfers.
+    /// As `Consistent`, unless rbd-mirror was killed during one of its last transfers.
     Likely(Option<u64>),
     /// The data is partly from an unfinished transfer, and no earlier state exists.
     Mixed,
@@ -203,7 +204,8 @@ impl MirroredImage {
         // The stamp comes last, so that it is at least as new as the snapshots.
         let (history, header) = (
             pool.mirror_history(id).await?,
-            pool.image_header(id, &[STAMP_KEY, RESYNC_KEY, UNVERIFIED_KEY, CONFIRMED_KEY]).await?,
+            pool.image_header(id, &[STAMP_KEY, RESYNC_KEY, UNVERIFIED_KEY, CONFIRMED_KEY, WATCHED_KEY])
+                .await?,
         );
         let mut image = Self {
             pool: pool.clone(),
@@ -217,11 +219,10 @@ impl MirroredImage {
         image.state = match image.history.entries.iter().rev().find_map(|entry| entry.mirror) {
             Some(newest) if newest.is_primary && !newest.is_demotion => image.primary_state(),
             Some(_) => {
-                image.plan = image.make_plan().await?;
-                image.plan.as_ref().map_or(CopyState::Incomplete, |plan| CopyState::Copy {
-                    data: plan.data,
-                    may_need_force: plan.data != DataState::Complete,
-                })
+                let Some(mut plan) = image.make_plan().await? else { return Ok(Some(image)) };
+                let may_need_force = plan.data != DataState::Complete;
+                plan.data = image.doubt_after_restart(plan.data).await?;
+                CopyState::Copy { data: image.plan.insert(plan).data, may_need_force }
             }
             None => image.journal_state().await?,
         };
@@ -291,6 +292,9 @@ impl MirroredImage {
             return Ok(());
         }
         let has_arrived = self.foreign_stamp().is_some();
+        if has_arrived {
+            forget_replayers(&self.pool, &self.id).await?;
+        }
         if is_confirmed && self.header.metadata.contains_key(UNVERIFIED_KEY) {
             self.pool.set_image_metadata(&self.id, UNVERIFIED_KEY, None).await?;
         } else if !is_confirmed && has_arrived && self.is_unverified() {
@@ -402,6 +406,14 @@ impl MirroredImage {
         Ok(Some(Plan { data: begun.map_or(plan.data, |record| record.data), ..plan }))
     }
 
+    /// Lowers the verdict on a disk's copy if rbd-mirror may have [resumed](crate::resumed) a transfer unseen.
+    async fn doubt_after_restart(&self, data: DataState) -> Result<DataState> {
+        let is_doubtful = data.is_certain()
+            && self.was_served_elsewhere()
+            && has_unwatched_restart(&self.pool, &self.id, &self.global_id, &self.header).await?;
+        Ok(if is_doubtful { DataState::Likely(data.time_us()) } else { data })
+    }
+
     async fn may_be_full_copy(&self, at: usize) -> Result<bool> {
         let base = &self.history.entries[at];
         let created_us = self.pool.image_created_us(&self.id).await?;
@@ -424,7 +436,7 @@ impl MirroredImage {
             return Ok(());
         }
         let plan = self.plan.as_ref();
-        let force = force && plan.is_none_or(|plan| plan.data != DataState::Complete);
+        let force = force && !matches!(self.state, CopyState::Copy { may_need_force: false, .. });
         let image = Image::open_by_id(&self.pool, &self.id, OpenMode::ReadWrite).await?;
         let promoted = async {
             let Some(plan) = plan else { return image.promote(force).await };
@@ -498,6 +510,7 @@ impl MirroredImage {
         let is_new_primary =
             |entry: &&SnapshotEntry| entry.id > newest_before && entry.mirror.is_some_and(|it| it.is_primary);
         let Some(taken) = entries.iter().find(is_new_primary) else { return Ok(false) };
+        forget_replayers(&self.pool, &self.id).await?;
         let record = Record { is_done: true, snapshot_id: taken.id, data, stamp_us: self.stamp_us() };
         let op = WriteOp::new().assert_exists().setxattr(RECORD_XATTR, record.to_string());
         self.pool.write(&Image::header_object_of(&self.id), op).await?;

@@ -66,7 +66,7 @@ fn judge(entries: &[SnapshotEntry], full_copy_id: u64, reported: Option<Unprotec
 }
 
 /// A peer stays linked to the newest mirror snapshot that it has, and to those that it lacks.
-fn linked_since_promotion(entries: &[SnapshotEntry]) -> Vec<&SnapshotEntry> {
+pub(crate) fn linked_since_promotion(entries: &[SnapshotEntry]) -> Vec<&SnapshotEntry> {
     Vec::from_iter(SnapshotEntry::since_promotion(entries).iter().filter(|entry| is_awaited(entry)))
 }
 

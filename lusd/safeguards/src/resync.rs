@@ -1,7 +1,8 @@
 //! The mark on a mirrored image whose copy at another site may be wrong.
 //!
 //! `lus` usually replaces a copy instead. The mark remains for journal-based mirroring, for an unchecked first copy, for a
-//! site that has yet to resync, and for a transfer that has raced with a replacement or with the removal of a snapshot.
+//! site that has yet to resync, and for a transfer that was interrupted, or has raced with a replacement or with the removal
+//! of a snapshot.
 //! Releases up to 1.0.0-rc.1 set it for every such change.
 //!
 //! The mark is image metadata, so rbd-mirror takes it to the copy together with the change that caused it. It names the image's

@@ -9,8 +9,10 @@ use std::fmt;
 use std::time::SystemTime;
 
 use lusd_ceph::{Image, ImageHeader, MIRRORING, Pool, ReadOp, Result, SnapshotEntry, SnapshotKind};
+use tokio::time::sleep;
 
 use crate::promotion::record_arrival;
+use crate::resumed::ReplayerWatch;
 use crate::resync::mark_unchecked_first_copy;
 
 /// The omap key that `rbd_mirroring` has while the pool's mirroring is enabled.
@@ -105,8 +107,8 @@ impl Stamp {
     }
 }
 
-/// Stamps the image before each snapshot, if it may have snapshot-based mirroring. The image's owner runs this, and drops the
-/// future before it closes the image. `pool` is the image's pool.
+/// Stamps the image before each snapshot, if it may have snapshot-based mirroring, and follows its rbd-mirror daemons.
+/// The image's owner runs this, and drops the future before it closes the image. `pool` is the image's pool.
 pub async fn stamp_snapshots(image: &Image, pool: &Pool) {
     let mut notices = image.snapshot_notices();
     // The first stamp replaces the other site's, which shows that the image has come from there.
@@ -116,13 +118,28 @@ pub async fn stamp_snapshots(image: &Image, pool: &Pool) {
     if let Err(error) = mark_unchecked_first_copy(pool, image.id(), true).await {
         tracing::debug!(%error, "cannot check how mirroring has begun; the next snapshot repeats that");
     }
-    while let Some(notice) = notices.recv().await {
-        // A stamp makes the other site trust its first copy, so the mark must precede it.
-        let stamped = async {
-            if pool_has_mirroring(pool).await? {
-                mark_unchecked_first_copy(pool, image.id(), false).await?;
+    let mut replayers = ReplayerWatch::new(pool, image.id());
+    let mut has_mirroring = pool_has_mirroring(pool).await.unwrap_or(true);
+    loop {
+        let notice = tokio::select! {
+            notice = notices.recv() => notice,
+            () = sleep(replayers.pause()), if has_mirroring => {
+                if let Err(error) = replayers.poll().await {
+                    tracing::debug!(%error, "cannot check on rbd-mirror");
+                }
+                continue;
             }
-            stamp(pool, image.id()).await
+        };
+        let Some(notice) = notice else { return };
+        let stamped = async {
+            has_mirroring = pool_has_mirroring(pool).await?;
+            if !has_mirroring {
+                return Ok(());
+            }
+            // A stamp makes the other site trust its first copy, so the mark must precede it.
+            mark_unchecked_first_copy(pool, image.id(), false).await?;
+            let (stamped, observed) = tokio::join!(stamp(pool, image.id()), replayers.observe(true));
+            stamped.and(observed)
         };
         if let Err(error) = stamped.await {
             tracing::debug!(%error, "cannot record the time of a snapshot; the other site will show an earlier one");

@@ -119,6 +119,7 @@ CAUSES = (
     Cause("LUS_MIRROR_CLONE", "a clone is mirrored", OPERATIONS, "notes"),
     Cause("LUS_MIRROR_NO_COPY", "only the first copy has arrived", "qa/checks/site-loss", "prepare"),
     Cause("LUS_MIRROR_RESYNC", "a rollback by an earlier release", "qa/checks/second-copies", "wrong_copy_is_replaced"),
+    Cause("LUS_MIRROR_RESYNC", "rbd-mirror was killed in a transfer", "qa/checks/mirror-restarts", "kill_in_transfer"),
     Cause("LUS_MIRROR_BEHIND", "no mirror snapshot, or no transfer", "qa/checks/second-copies", "copy_stops_advancing"),
     Cause("LUS_MIRROR_NO_COPY", "a command has not started the new copy", "qa/checks/second-copies", "replacement_is_interrupted"),
     Cause("LUS_SCHEDULE_RETENTION", "an expired snapshot is not mirrored yet", "qa/checks/second-copies", "schedule_waits"),

@@ -54,11 +54,13 @@ class Site:
         with open(self.folder / f"{self.name}.rbd-mirror.log", "ab") as log:
             self.mirror = qa.spawn(["rbd-mirror", "-f", "-n", user, "-k", keyring, *EAGER, *flags], env=env, stdout=log, stderr=log)
 
-    def stop_mirror(self, kill: bool = False) -> None:
-        """Ends rbd-mirror. After a kill, its successor waits for a minute."""
+    def stop_mirror(self, kill: bool = False, patience_s: float = 10) -> None:
+        """Ends rbd-mirror, and kills it if its transfers outlast `patience_s`. After a kill, its successor waits for a minute."""
         if self.mirror:
-            if kill:
-                self.mirror.kill()
+            self.mirror.send_signal(signal.SIGKILL if kill else signal.SIGTERM)
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                self.mirror.wait(patience_s)
+            self.mirror.kill()
             qa.end(self.mirror)
             self.mirror = None
 

@@ -25,11 +25,13 @@ pub enum OwnerNote {
     HalfErased,
     /// How far an owner has checked the beginning of snapshot-based mirroring: see [`FirstCopy`](crate::FirstCopy).
     FirstCopy,
+    /// The rbd-mirror daemons that may have left a transfer unfinished.
+    Replayers,
     /// The global ID of the last client that has requested a flatten, until the flatten completes.
     FlattenRequester,
 }
 
-const KEYS: [(OwnerNote, &str); 10] = [
+const KEYS: [(OwnerNote, &str); 11] = [
     (OwnerNote::ServedAs, "lus_served_as"),
     (OwnerNote::Reservations, "lus_reservations"),
     (OwnerNote::Asked, "lus_asked"),
@@ -39,6 +41,7 @@ const KEYS: [(OwnerNote, &str); 10] = [
     (OwnerNote::ErasingSince, "lus_erasing_since"),
     (OwnerNote::HalfErased, "lus_half_erased"),
     (OwnerNote::FirstCopy, "lus_first_copy"),
+    (OwnerNote::Replayers, "lus_replayers"),
     (OwnerNote::FlattenRequester, "lus_request_flatten"),
 ];
 

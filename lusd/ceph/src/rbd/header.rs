@@ -156,7 +156,7 @@ impl<'a> Decoder<'a> {
     }
 
     /// Reads a `utime_t`, and returns microseconds.
-    fn time_us(&mut self) -> Option<u64> {
+    pub(crate) fn time_us(&mut self) -> Option<u64> {
         let (seconds, nanoseconds) = (u32::from_le_bytes(self.array()?), u32::from_le_bytes(self.array()?));
         Some(u64::from(seconds) * 1_000_000 + u64::from(nanoseconds / 1000))
     }
@@ -166,7 +166,7 @@ impl<'a> Decoder<'a> {
         self.bytes(usize::try_from(len).ok()?)
     }
 
-    fn string(&mut self) -> Option<String> {
+    pub(crate) fn string(&mut self) -> Option<String> {
         Some(String::from_utf8_lossy(self.sized()?).into_owned())
     }
 

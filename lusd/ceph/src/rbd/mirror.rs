@@ -8,7 +8,8 @@ use std::time::Duration;
 use lusd_ceph_sys as sys;
 
 use crate::{
-    Error, Image, MIRRORING, Pool, Result, error::check, rados::pool_limit::blocking_in, rbd::header::Decoder,
+    ClientAddr, Error, Image, MIRRORING, Pool, ReadOp, Result, error::check, rados::pool_limit::blocking_in,
+    rbd::header::Decoder,
 };
 
 /// Number of image statuses requested from librbd at a time.
@@ -26,8 +27,15 @@ const HAS_COPY: &str = "\"local_snapshot_timestamp\"";
 /// The field that the description has whenever rbd-mirror is replaying snapshots, but not while it starts or stops.
 const IS_REPLAYING: &str = "\"remote_snapshot_timestamp\"";
 
-/// `MIRROR_IMAGE_STATUS_STATE_ERROR` and `MIRROR_IMAGE_STATUS_STATE_STOPPED`.
-const IDLE_STATES: [sys::rbd_mirror_image_status_state_t; 2] = [1, 6];
+/// The status description after an error in a transfer.
+const COPY_FAILED: &str = "failed to copy remote image";
+
+/// `MIRROR_IMAGE_STATUS_STATE_ERROR`.
+const ERROR: sys::rbd_mirror_image_status_state_t = 1;
+/// `MIRROR_IMAGE_STATUS_STATE_STOPPED`.
+const STOPPED: sys::rbd_mirror_image_status_state_t = 6;
+/// The object in which this site's rbd-mirror daemons record who has each image.
+const LEADER: &str = "rbd_mirror_leader";
 /// The prefix of the peers' keys in [`MIRRORING`].
 const PEER_PREFIX: &str = "mirror_peer_";
 
@@ -44,6 +52,8 @@ pub struct PeerReports {
     sites: Vec<(String, bool)>,
     /// Whether each site has last reported a stop or an error.
     are_idle: bool,
+    /// The nonces of the clients that have reported a stop. Only [`Pool::last_peer_reports`] fills this.
+    stopped: Vec<u32>,
 }
 
 impl PeerReports {
@@ -51,13 +61,24 @@ impl PeerReports {
         Self {
             sites: remote_sites(status).map(|site| (text(site.description), site.up)).collect(),
             are_idle: remote_sites(status).next().is_some()
-                && remote_sites(status).all(|site| IDLE_STATES.contains(&site.state)),
+                && remote_sites(status).all(|site| [ERROR, STOPPED].contains(&site.state)),
+            stopped: Vec::new(),
         }
     }
 
     /// Whether there are reports, and each shows that its site has stopped copying the image.
     pub fn show_idle_sites(&self) -> bool {
         self.are_idle
+    }
+
+    /// Whether the rbd-mirror with this address has reported a stop without an error, which finishes a transfer.
+    pub fn show_orderly_stop(&self, address: &str) -> bool {
+        address.parse::<ClientAddr>().is_ok_and(|address| self.stopped.contains(&address.nonce()))
+    }
+
+    /// Whether a site has last reported an error in a transfer.
+    pub fn show_failed_transfer(&self) -> bool {
+        self.sites.iter().any(|(report, _)| report.contains(COPY_FAILED))
     }
 
     fn running(&self) -> impl Iterator<Item = &str> {
@@ -193,6 +214,44 @@ impl Pool {
         Ok(Duration::from_secs(seconds.into_iter().max().unwrap_or(0).into()))
     }
 
+    /// Reads the other sites' reports about one image in a single request, and counts each site as running. Unlike
+    /// [`Image::peer_reports`], this does not wait for the image while it takes a snapshot.
+    ///
+    /// # Errors
+    /// Any RADOS error.
+    pub async fn last_peer_reports(&self, global_id: &str) -> Result<PeerReports> {
+        let read = ReadOp::new().omap_vals("", format!("remote_status_global_{global_id}_"), PAGE as u64);
+        let reports = self.read(MIRRORING, read).await?.omap;
+        let reports: Option<Vec<_>> = reports.values().map(|raw| site_status(raw)).collect();
+        let reports =
+            reports.ok_or(Error::Malformed { object: MIRRORING.to_owned(), what: "site status" })?;
+        Ok(PeerReports {
+            are_idle: !reports.is_empty()
+                && reports.iter().all(|(_, state, _)| [ERROR, STOPPED].contains(state)),
+            stopped: reports
+                .iter()
+                .filter(|(_, state, _)| *state == STOPPED)
+                .map(|(nonce, ..)| *nonce)
+                .collect(),
+            sites: reports.into_iter().map(|(.., description)| (description, true)).collect(),
+        })
+    }
+
+    /// Returns when an image was assigned to the rbd-mirror process of this site that had it last, in microseconds since the
+    /// Unix epoch.
+    ///
+    /// # Errors
+    /// Any RADOS error.
+    pub async fn mirror_assigned_us(&self, global_id: &str) -> Result<Option<u64>> {
+        let read = ReadOp::new().omap_vals_by_keys([format!("image_map_{global_id}")]);
+        let found = match self.read(LEADER, read).await {
+            Err(error) if error.is_not_found() => return Ok(None),
+            reply => reply?.omap,
+        };
+        let malformed = || Error::Malformed { object: LEADER.to_owned(), what: "image map" };
+        found.values().next().map(|raw| assigned_us(raw).ok_or_else(malformed)).transpose()
+    }
+
     /// Returns the other sites' reports by image ID. Cheap if the pool is not mirrored.
     ///
     /// # Errors
@@ -212,6 +271,27 @@ impl Pool {
         })
         .await
     }
+}
+
+/// Decodes the reporter's nonce, the state and the description from a `cls::rbd::MirrorImageSiteStatusOnDisk`.
+fn site_status(raw: &[u8]) -> Option<(u32, sys::rbd_mirror_image_status_state_t, String)> {
+    let mut decoder = Decoder(raw);
+    let ((_, _, mut origin), (version, _, mut body)) = (decoder.versioned()?, decoder.versioned()?);
+    // The legacy form of an address has three bytes of padding after its marker, and the other one a header and a type.
+    let (_entity_name, marker) = (origin.bytes(9)?, origin.byte()?);
+    origin.bytes(if marker == 0 { 3 } else { 10 })?;
+    let nonce = u32::from_le_bytes(origin.array()?);
+    if version >= 2 {
+        let _mirror_uuid = body.sized()?;
+    }
+    Some((nonce, body.byte()?.into(), body.string()?))
+}
+
+/// Decodes the time from a `cls::rbd::MirrorImageMap`.
+fn assigned_us(raw: &[u8]) -> Option<u64> {
+    let (_, _, mut body) = Decoder(raw).versioned()?;
+    let _instance = body.sized()?;
+    body.time_us()
 }
 
 /// Decodes the time of the last contact from a `cls::rbd::MirrorPeer`. It is 0 for a peer that was never seen.

@@ -93,7 +93,15 @@ impl Pool {
 
     /// Whether an rbd-mirror daemon has an image open.
     pub async fn is_watched_by_mirror(&self, image_id: &str) -> Result<bool> {
-        Ok(!self.mirror_and_other_watchers(image_id).await?.0.is_empty())
+        Ok(!self.mirror_watchers(image_id).await?.is_empty())
+    }
+
+    /// Lists the addresses of the rbd-mirror daemons that have an image open.
+    ///
+    /// # Errors
+    /// ENOENT for a missing image.
+    pub async fn mirror_watchers(&self, image_id: &str) -> Result<Vec<String>> {
+        Ok(self.mirror_and_other_watchers(image_id).await?.0)
     }
 
     async fn mirror_and_other_watchers(&self, image_id: &str) -> Result<(Vec<String>, Vec<String>)> {

@@ -158,6 +158,8 @@ class Disk:
                 return self._resize(size - 1 - int(action.choice * size / 3), SURE)
             case Kind.CLONE:
                 return self._clone(snapshot)
+            case Kind.RESYNC:
+                return self._lus("lu", "resync", self.name, SURE)
             case Kind.FLATTEN:
                 # Only a mirrored clone needs the confirmation.
                 return self._lus("lu", "flatten", self.name) or self._lus("lu", "flatten", self.name, SURE)

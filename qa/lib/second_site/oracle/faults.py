@@ -28,9 +28,10 @@ LONGEST_INTERVAL_S = 12
 # The most intervals by which the cut, or the calm before the loss, is extended.
 EXTRA_INTERVALS = 40
 CATCH_UP_S = 60
+INTERRUPTED = "its copy at the other site may have wrong data after an interruption of rbd-mirror"
 # What a run must have done to mean anything.
 REQUIRED = (
-    *("write", "trim", "mirror snapshot", *(kind.value for kind in Kind if kind != Kind.ENABLE_CLONE)),
+    *("write", "trim", "mirror snapshot", *(kind.value for kind in Kind if kind not in (Kind.ENABLE_CLONE, Kind.RESYNC))),
     *("interval with the link cut", "request with a full backlog", "rbd-mirror restarted", "owner killed", "untrimmed snapshots at the peak"),
 )
 
@@ -39,6 +40,8 @@ class Faults:
     def __init__(self, run: Run, b: sites.Site, copies: rados.Ioctx, disks: list[Disk], planned: plan.SitePlan) -> None:
         self._run, self._a, self._b, self._copies, self._disks, self._plan = run, run.site, b, copies, disks, planned
         self._is_cut = False
+        # Whether rbd-mirror was restarted after the last mirror snapshot of most disks.
+        self.is_restart_recent = False
         self._threads: dict[str, threading.Thread] = {}
 
     def _say(self, text: str) -> None:
@@ -66,6 +69,16 @@ class Faults:
         time.sleep(INTERVAL_S)
         while time.monotonic() < end and 4 * sum(disk.requested < self._run.interval for disk in self._disks) > len(self._disks):
             time.sleep(0.2)
+        if self._run.counts["rbd-mirror restarted"] and not self._is_cut:
+            self._replace_doubted_copies()
+
+    def _replace_doubted_copies(self) -> None:
+        """Other causes of a resync stay until the loss, so that the verdict must name them."""
+        replacing = [disk for disk in self._disks if any(action.kind == Kind.RESYNC for action in disk.actions)]
+        health = self._a.cluster.lus("health", "detail", check=False).stdout
+        for disk in self._disks:
+            if disk not in replacing and f"{disk.name}: {INTERRUPTED}" in health:
+                disk.actions = [*disk.actions, plan.Action(Kind.RESYNC, 0, 0)]
 
     def _set_link(self, is_cut: bool) -> None:
         """To the first site, a stopped rbd-mirror looks like a link that drops all packets."""
@@ -185,6 +198,7 @@ class Faults:
         self._interval()
         if self._plan.is_restarted_at_loss and not self._is_cut:
             self._restart_mirror(kill=False)
+            self.is_restart_recent = True
             self._interval()
         self._run.next_interval()
         time.sleep(self._plan.loss_delay_s)

@@ -21,6 +21,8 @@ class Kind(enum.Enum):
     SHRINK = "shrink"
     CLONE = "clone"
     FLATTEN = "flatten"
+    # No plan has this. The administrator follows the advice of health.
+    RESYNC = "resync"
 
 
 # Consecutive seeds take these in turn, so that four seeds have all of them.

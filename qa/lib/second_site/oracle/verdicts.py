@@ -17,7 +17,7 @@ from second_site.oracle.disk import SURE, Disk
 _PROMOTED_S = 400
 CONSISTENT = "consistent"
 # `lus` promises nothing for these, so a wrong one is only counted.
-_LIKELY = "likely-consistent"
+LIKELY = "likely-consistent"
 
 
 def _promote(b: sites.Site, *flags: str) -> dict[str, Any]:
@@ -48,13 +48,13 @@ def judge(b: sites.Site, copies: rados.Ioctx, disks: list[Disk], backup: pathlib
     b.stop_mirror(kill=True)
     b.cluster.lus("map", "restore", backup)
     rows = _promote(b)
-    if likely := [name for name, row in rows.items() if row["data"] == _LIKELY]:
+    if likely := [name for name, row in rows.items() if row["data"] == LIKELY]:
         rows |= _promote(b, SURE, *likely)
     counts: collections.Counter[str] = collections.Counter()
     wrong = []
     for disk in disks:
         row = rows.get(disk.name, {"data": "no image"})
-        if row["data"] not in (CONSISTENT, _LIKELY):
+        if row["data"] not in (CONSISTENT, LIKELY):
             # The site has demoted no image, so no copy can have every write.
             wrong += [f"{disk.name} is called complete"] if row["data"] == "complete" else []
             counts[row["data"]] += 1

@@ -38,7 +38,7 @@ group, the command shows the newest snapshot that is complete on all members, an
 The column DATA says what the disk contains after the promotion:
     complete             every write, because the other site has demoted its image
     consistent           the data of one moment
-    likely-consistent    the same, unless rbd-mirror was restarted during one of the last two transfers, or the first copy was spoiled
+    likely-consistent    the same, unless rbd-mirror was killed during one of the last transfers, or the first copy was spoiled
     mixed                the data of two moments, because no earlier state exists, or a copy that health has called wrong
     outdated             this site's own old data, because no transfer was completed after its demotion
     none                 nothing usable, because the first copy or a resync has not ended
@@ -279,7 +279,7 @@ async fn promote(disk: MirroredDisk, force: bool, is_confirmed: bool, is_recover
         CopyState::Copy { data, .. } if !is_confirmed && (!data.is_certain() || image.defect().is_some()) => {
             let doubt = match data {
                 DataState::Likely(_) => {
-                    "the disk is consistent only if rbd-mirror was not restarted during its last two transfers"
+                    "the disk is consistent only if rbd-mirror was not killed during its last transfers"
                 }
                 DataState::Mixed => {
                     "the site was lost in the transfer after a full copy, and the disk mixes two points in time"
