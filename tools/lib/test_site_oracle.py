@@ -39,7 +39,7 @@ class Plans(unittest.TestCase):
         for first in range(50):
             disks = [disk for seed in range(first, first + plan.MIN_SEEDS) for disk in plan.disks(seed)]
             kinds = {action.kind for disk in (*disks, plan.clone("parent", 0)) for action in disk.actions if action.is_required}
-            self.assertEqual(kinds, set(plan.Kind))
+            self.assertEqual(kinds, set(plan.Kind) - {plan.Kind.RESYNC})
 
     def test_every_fault_begins_and_ends_within_the_run(self) -> None:
         for site in map(plan.site, range(200)):

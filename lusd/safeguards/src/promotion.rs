@@ -29,7 +29,7 @@ use self::plan::Plan;
 use crate::confirmed::{CONFIRMED_KEY, is_confirmed};
 use crate::mirror_guard::sync_point;
 use crate::resumed::{WATCHED_KEY, forget_replayers, has_unwatched_restart};
-use crate::resync::{RESYNC_KEY, resync_mark};
+use crate::resync::{RESYNC_KEY, mark_for_resync, resync_mark};
 use crate::stamp::{STAMP_KEY, Stamp, is_awaited, stamp};
 
 /// The header's attribute with the [`Record`]. Unlike metadata, it does not reach copies and clones.
@@ -53,6 +53,8 @@ const RECORD_POLL: Duration = Duration::from_millis(100);
 pub enum DataState {
     /// The other site has demoted its image, and every write has arrived.
     Complete,
+    /// As `Complete`, unless rbd-mirror was killed during one of its last transfers.
+    LikelyComplete,
     /// The data is from one moment, which is not earlier than this time.
     Consistent(Option<u64>),
     /// As `Consistent`, unless rbd-mirror was killed during one of its last transfers.
@@ -70,6 +72,7 @@ impl DataState {
     pub fn name(self) -> &'static str {
         match self {
             Self::Complete => "complete",
+            Self::LikelyComplete => "likely-complete",
             Self::Consistent(_) => "consistent",
             Self::Likely(_) => "likely-consistent",
             Self::Mixed => "mixed",
@@ -82,8 +85,13 @@ impl DataState {
     pub fn time_us(self) -> Option<u64> {
         match self {
             Self::Consistent(time_us) | Self::Likely(time_us) => time_us,
-            Self::Complete | Self::Mixed | Self::Outdated | Self::Unknown => None,
+            Self::Complete | Self::LikelyComplete | Self::Mixed | Self::Outdated | Self::Unknown => None,
         }
+    }
+
+    /// Whether the other site's demotion has arrived, so that no rollback would gain anything.
+    pub fn ends_at_demotion(self) -> bool {
+        matches!(self, Self::Complete | Self::LikelyComplete)
     }
 
     /// Whether the data is certainly from one moment.
@@ -139,6 +147,7 @@ impl Record {
         let time_us = Some(time_us.parse().ok()?).filter(|time_us| *time_us != 0);
         let states = [
             DataState::Complete,
+            DataState::LikelyComplete,
             DataState::Consistent(time_us),
             DataState::Likely(time_us),
             DataState::Mixed,
@@ -220,9 +229,9 @@ impl MirroredImage {
             Some(newest) if newest.is_primary && !newest.is_demotion => image.primary_state(),
             Some(_) => {
                 let Some(mut plan) = image.make_plan().await? else { return Ok(Some(image)) };
-                let may_need_force = plan.data != DataState::Complete;
                 plan.data = image.doubt_after_restart(plan.data).await?;
-                CopyState::Copy { data: image.plan.insert(plan).data, may_need_force }
+                let data = image.plan.insert(plan).data;
+                CopyState::Copy { data, may_need_force: !data.ends_at_demotion() }
             }
             None => image.journal_state().await?,
         };
@@ -275,7 +284,7 @@ impl MirroredImage {
     /// Whether a promotion here may have been forced, and no other site has finished a transfer after a full copy since.
     pub(crate) fn may_await_resync(&self) -> bool {
         let is_marked = self.header.metadata.get(UNVERIFIED_KEY) == Some(&self.id);
-        let may_be_forced = self.record().is_some_and(|record| record.data != DataState::Complete)
+        let may_be_forced = self.record().is_some_and(|record| !record.data.ends_at_demotion())
             || self.history.xattrs.get(FOREIGN_XATTR).map_or(is_marked, |value| value[..] == *b"1");
         let oldest = self.history.entries.iter().find(|entry| is_awaited(entry));
         let stamp = Stamp::of(&self.header).filter(|stamp| stamp.image_id == self.id);
@@ -411,7 +420,11 @@ impl MirroredImage {
         let is_doubtful = data.is_certain()
             && self.was_served_elsewhere()
             && has_unwatched_restart(&self.pool, &self.id, &self.global_id, &self.header).await?;
-        Ok(if is_doubtful { DataState::Likely(data.time_us()) } else { data })
+        Ok(match data {
+            DataState::Complete if is_doubtful => DataState::LikelyComplete,
+            DataState::Consistent(time_us) if is_doubtful => DataState::Likely(time_us),
+            _ => data,
+        })
     }
 
     async fn may_be_full_copy(&self, at: usize) -> Result<bool> {
@@ -436,7 +449,7 @@ impl MirroredImage {
             return Ok(());
         }
         let plan = self.plan.as_ref();
-        let force = force && !matches!(self.state, CopyState::Copy { may_need_force: false, .. });
+        let force = force && plan.is_none_or(|plan| !plan.data.ends_at_demotion());
         let image = Image::open_by_id(&self.pool, &self.id, OpenMode::ReadWrite).await?;
         let promoted = async {
             let Some(plan) = plan else { return image.promote(force).await };
@@ -511,6 +524,10 @@ impl MirroredImage {
             |entry: &&SnapshotEntry| entry.id > newest_before && entry.mirror.is_some_and(|it| it.is_primary);
         let Some(taken) = entries.iter().find(is_new_primary) else { return Ok(false) };
         forget_replayers(&self.pool, &self.id).await?;
+        // The other site keeps its image without a resync, so a skipped object would stay different there.
+        if data == DataState::LikelyComplete {
+            mark_for_resync(&self.pool, &self.id, "a switchover with a restart of rbd-mirror").await?;
+        }
         let record = Record { is_done: true, snapshot_id: taken.id, data, stamp_us: self.stamp_us() };
         let op = WriteOp::new().assert_exists().setxattr(RECORD_XATTR, record.to_string());
         self.pool.write(&Image::header_object_of(&self.id), op).await?;

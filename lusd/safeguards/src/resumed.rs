@@ -10,11 +10,12 @@
 //!   transfer was cut off, and a promotion doubts a copy that a new rbd-mirror has taken over since then.
 
 use std::collections::BTreeSet;
+use std::convert::Infallible;
 use std::fmt;
 use std::time::{Duration, SystemTime};
 
 use lusd_ceph::{Image, ImageHeader, OwnerNote, Pool, Result};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use crate::protection::linked_since_promotion;
 use crate::resync::mark_for_resync;
@@ -22,7 +23,7 @@ use crate::resync::mark_for_resync;
 /// The metadata key of a time, in microseconds since the Unix epoch. An rbd-mirror that got the image before that time has
 /// resumed no transfer, or the image is marked.
 pub(crate) const WATCHED_KEY: &str = "lus_mirror_watched";
-const CAUSE: &str = "an interruption of rbd-mirror in a transfer";
+const CAUSE: &str = "a restart of rbd-mirror that may have cut off a transfer";
 /// Half of the time for which the OSDs list a killed client as a watcher.
 const IDLE_POLL: Duration = Duration::from_secs(15);
 /// An orderly stop is visible only until the successor reports, which takes several seconds.
@@ -87,9 +88,11 @@ impl Note {
             Progress::Failed => Verdict::Resumed,
             _ if was_open && !attached.is_subset(&self.replayers) => Verdict::Resumed,
             Progress::Busy if was_open => Verdict::Open,
+            // A successor may have finished the transfer, and left again, while the image had no owner.
+            Progress::Idle if was_open && attached.is_empty() => Verdict::Open,
             Progress::Idle | Progress::Busy => Verdict::Whole,
         };
-        self.idle_at = if progress == Progress::Idle { newest } else { 0 };
+        self.idle_at = if progress == Progress::Idle && verdict != Verdict::Open { newest } else { 0 };
         if verdict != Verdict::Open {
             self.replayers = attached;
         }
@@ -101,7 +104,7 @@ impl Note {
 pub(crate) struct ReplayerWatch<'a> {
     pool: &'a Pool,
     image_id: &'a str,
-    /// Whether an rbd-mirror may be in a transfer, or may have left one unfinished.
+    /// Whether an rbd-mirror may be in a transfer, or may be about to report its stop.
     is_busy: bool,
     /// The watchers of the header, and when they last changed.
     watchers: (Vec<String>, Instant),
@@ -114,13 +117,18 @@ impl<'a> ReplayerWatch<'a> {
         Self { pool, image_id, is_busy: true, watchers: (Vec::new(), now), observed: now }
     }
 
-    /// The time until the next [`Self::poll`].
-    pub(crate) fn pause(&self) -> Duration {
-        if self.is_busy { BUSY_POLL } else { IDLE_POLL }
+    /// Observes the image until the future is dropped.
+    pub(crate) async fn follow(&mut self) -> Infallible {
+        loop {
+            sleep(if self.is_busy { BUSY_POLL } else { IDLE_POLL }).await;
+            if let Err(error) = self.poll().await {
+                tracing::debug!(%error, "cannot check on rbd-mirror");
+            }
+        }
     }
 
     /// Observes the image if that is due. During a transfer, most calls only list its watchers.
-    pub(crate) async fn poll(&mut self) -> Result<()> {
+    async fn poll(&mut self) -> Result<()> {
         if self.is_busy {
             let watchers = self.pool.list_watchers(&Image::header_object_of(self.image_id)).await?;
             if watchers != self.watchers.0 {
@@ -154,7 +162,8 @@ impl<'a> ReplayerWatch<'a> {
             () => Progress::Busy,
         };
         // These come last, so that they include whoever has made the progress.
-        let attached = pool.mirror_watchers(id).await?.into_iter().collect();
+        let attached = BTreeSet::from_iter(pool.mirror_watchers(id).await?);
+        let is_present = !attached.is_empty() || self.watchers.1.elapsed() <= REPORT_DELAY;
         let old =
             notes.get(OwnerNote::Replayers).and_then(Note::parse).filter(|it| it.global_id == global_id);
         let old = old.unwrap_or(Note { global_id, ..Note::default() });
@@ -163,7 +172,7 @@ impl<'a> ReplayerWatch<'a> {
             Verdict::Resumed => {
                 if note != old {
                     tracing::warn!(
-                        "rbd-mirror was interrupted in a transfer, so the copy may lack an object"
+                        "rbd-mirror may have been interrupted in a transfer, so the copy may lack an object"
                     );
                 }
                 mark_for_resync(pool, id, CAUSE).await?;
@@ -176,7 +185,7 @@ impl<'a> ReplayerWatch<'a> {
         if note != old {
             pool.set_owner_note(id, OwnerNote::Replayers, &note.to_string()).await?;
         }
-        self.is_busy = !note.replayers.is_empty() && (is_before_snapshot || note.idle_at == 0);
+        self.is_busy = is_present && !note.replayers.is_empty() && (is_before_snapshot || note.idle_at == 0);
         Ok(())
     }
 }
@@ -239,6 +248,8 @@ mod tests {
             ("i1A i2B", "+!"),
             ("i1A b1A b1B", "++!"),
             ("i1 b2 b2A b2B", "+++!"),
+            ("i1A b2A b2b b2C", "+??!"),
+            ("i1A b2A i2 i2C", "+??!"),
             ("i1A f2", "+!"),
             ("i1A b2Az b2z b2B", "+??!"),
         ] {

@@ -9,7 +9,6 @@ use std::fmt;
 use std::time::SystemTime;
 
 use lusd_ceph::{Image, ImageHeader, MIRRORING, Pool, ReadOp, Result, SnapshotEntry, SnapshotKind};
-use tokio::time::sleep;
 
 use crate::promotion::record_arrival;
 use crate::resumed::ReplayerWatch;
@@ -123,12 +122,7 @@ pub async fn stamp_snapshots(image: &Image, pool: &Pool) {
     loop {
         let notice = tokio::select! {
             notice = notices.recv() => notice,
-            () = sleep(replayers.pause()), if has_mirroring => {
-                if let Err(error) = replayers.poll().await {
-                    tracing::debug!(%error, "cannot check on rbd-mirror");
-                }
-                continue;
-            }
+            never = replayers.follow(), if has_mirroring => match never {},
         };
         let Some(notice) = notice else { return };
         let stamped = async {

@@ -28,7 +28,7 @@ LONGEST_INTERVAL_S = 12
 # The most intervals by which the cut, or the calm before the loss, is extended.
 EXTRA_INTERVALS = 40
 CATCH_UP_S = 60
-INTERRUPTED = "its copy at the other site may have wrong data after an interruption of rbd-mirror"
+INTERRUPTED = "its copy at the other site may have wrong data after a restart of rbd-mirror"
 # What a run must have done to mean anything.
 REQUIRED = (
     *("write", "trim", "mirror snapshot", *(kind.value for kind in Kind if kind not in (Kind.ENABLE_CLONE, Kind.RESYNC))),

@@ -56,7 +56,7 @@ def judge(b: sites.Site, copies: rados.Ioctx, disks: list[Disk], backup: pathlib
         row = rows.get(disk.name, {"data": "no image"})
         if row["data"] not in (CONSISTENT, LIKELY):
             # The site has demoted no image, so no copy can have every write.
-            wrong += [f"{disk.name} is called complete"] if row["data"] == "complete" else []
+            wrong += [f"{disk.name} is called complete"] if row["data"].endswith("complete") else []
             counts[row["data"]] += 1
             qa.say(f"{disk.name}: {row['data']}" + (f", and the loss met its {disk.running.kind.value}" if disk.running else ""))
             continue

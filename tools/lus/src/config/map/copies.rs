@@ -79,7 +79,7 @@ pub(super) fn listing(map: &LusMap, disks: &[MirroredDisk], has_all_disks: bool)
         let state = if defect.is_some() { DataState::Mixed.name() } else { state };
         let until = match (data, time) {
             (_, Some(time)) => time.to_string(),
-            (Some(DataState::Complete), _) => "the demotion".to_owned(),
+            (Some(DataState::Complete | DataState::LikelyComplete), _) => "the demotion".to_owned(),
             (None | Some(DataState::Mixed), _) => "-".to_owned(),
             (Some(_), None) if disk.image.has_journal() => "the last journal entry that arrived".to_owned(),
             (Some(_), None) => "unknown".to_owned(),

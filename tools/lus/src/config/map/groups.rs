@@ -9,7 +9,7 @@ use std::fmt;
 
 use lus_map::advice::printable;
 use lus_map::{DiskGroup, LusMap, Timestamp, command};
-use lusd_safeguards::{CopyState, DataState};
+use lusd_safeguards::CopyState;
 use serde::Serialize;
 
 use super::copies::MirroredDisk;
@@ -61,9 +61,9 @@ fn recovery_point(map: &LusMap, group: &DiskGroup, disks: &[MirroredDisk]) -> Op
         Vec::from_iter(group.members.iter().map(|id| disks.iter().find(|disk| disk.lu == Some(*id))));
     let may_lack_writes = |disk: &&MirroredDisk| match disk.image.state() {
         CopyState::Incomplete => true,
-        CopyState::Copy { data, .. } => data != DataState::Complete,
+        CopyState::Copy { data, .. } => !data.ends_at_demotion(),
         // Hosts have used the primaries of an enabled map.
-        CopyState::Primary { data, .. } => data != DataState::Complete && !map.meta().is_enabled(),
+        CopyState::Primary { data, .. } => !data.ends_at_demotion() && !map.meta().is_enabled(),
     };
     if members.len() < 2 || !members.iter().flatten().any(may_lack_writes) {
         return None;

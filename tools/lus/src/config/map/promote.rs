@@ -37,6 +37,7 @@ group, the command shows the newest snapshot that is complete on all members, an
 
 The column DATA says what the disk contains after the promotion:
     complete             every write, because the other site has demoted its image
+    likely-complete      the same, unless rbd-mirror was killed during one of the last transfers
     consistent           the data of one moment
     likely-consistent    the same, unless rbd-mirror was killed during one of the last transfers, or the first copy was spoiled
     mixed                the data of two moments, because no earlier state exists, or a copy that health has called wrong
@@ -280,6 +281,10 @@ async fn promote(disk: MirroredDisk, force: bool, is_confirmed: bool, is_recover
             let doubt = match data {
                 DataState::Likely(_) => {
                     "the disk is consistent only if rbd-mirror was not killed during its last transfers"
+                }
+                DataState::LikelyComplete => {
+                    "rbd-mirror was restarted after the other site's daemons last saw it, and the disk can lack data if that \
+                     cut off a transfer; the safe way is to cancel the switchover and repeat it (see doc/site.md)"
                 }
                 DataState::Mixed => {
                     "the site was lost in the transfer after a full copy, and the disk mixes two points in time"
