@@ -5,17 +5,16 @@
 //!
 //!   old rules that the new ones do not enforce ─► widenings ─► named, confirmed or reinstated
 //!   new rules that the old ones did not enforce ─► revoked_lus ─► confirmed by the daemons
-//!   the rules of a removed entry ─► Remembered ─► count as old rules when it returns to its target, or to a successor
+//!   the rules of a removed entry ─► Remembered ─► count as old rules when it returns under the same name
 //! ```
 //!
 //! A released or trashed disk counts as reachable, because its mappings apply again when it returns.
 
 mod entry;
+mod hidden;
 pub mod obsolescence;
 mod reinstate;
-mod remedy;
 mod remembered;
-mod replacement;
 mod revocation;
 mod routes;
 mod rules;
@@ -26,6 +25,7 @@ mod widening;
 use std::collections::{BTreeMap, BTreeSet};
 
 pub use self::entry::{Disk, Entry};
+pub use self::hidden::{hidden_disk_settings, hidden_settings};
 pub use self::reinstate::{Reinstatement, is_returning_limit, reinstate, returning_key, with_limits};
 pub use self::remembered::{REMEMBERED_BYTES_MAX, REMEMBERED_MAX, REMEMBERED_OBJECT, Remembered, Removal};
 pub use self::revocation::{DiskLoss, revoked_lus};
@@ -79,6 +79,13 @@ impl<'a> Access<'a> {
             }
             Entry::Disk(disk) => self.map.lu(&disk.id).map(Rules::of_disk),
         }
+    }
+
+    /// Whether `entry` is in effect. An interrupted command or a restore can leave a [`Removal`] for such an entry.
+    pub fn has(&self, entry: &Entry) -> bool {
+        let is_admitted =
+            entry.target().zip(entry.host()).is_none_or(|(target, host)| self.map.admits(target, host));
+        is_admitted && self.rules(entry).is_some()
     }
 
     fn target_rules(&self, target: &Iqn) -> Option<Rules> {

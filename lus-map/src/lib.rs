@@ -88,4 +88,5 @@ pub use value::interval::Interval;
 pub use value::location::Location;
 pub use value::network::Network;
 pub use value::time::Timestamp;
+pub use value::visible::check_new_name;
 pub use value::{advice, size};

@@ -11,3 +11,4 @@ pub(crate) mod network;
 pub mod size;
 pub(crate) mod time;
 pub(crate) mod version;
+pub(crate) mod visible;

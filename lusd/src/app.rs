@@ -66,6 +66,7 @@ use crate::serving::DaemonState;
 mod connect;
 mod front_end;
 mod limits;
+mod map_copy;
 mod options;
 mod restore;
 pub mod retry;
@@ -168,7 +169,8 @@ pub async fn run(
     running.hold_floating_portals(helper.clone());
     let serving = Arc::new(running.serving());
     // The metrics server stops when this function returns.
-    let _metrics = metrics::http::Server::start(serving.clone());
+    let link_ip = links::local_ip(&running.control, &running.config);
+    let _metrics = metrics::http::Server::start(serving.clone(), link_ip);
     admin.set_running(serving, running.plane.map_watch().report_queries());
     if let Some(detached) = detached {
         detached.ready()?;
@@ -419,7 +421,7 @@ async fn register(
     let registered_portals = finder.scan(&[&map]).portals;
     let had_earlier_instance = map.daemon(&config.id).is_some();
     restored::mark_logins(&store, &map, &config.id).await;
-    let peer_listener = links::PeerListener::open(&control, &config, ceph, health_checks).await?;
+    let peer_listener = links::PeerListener::open(&control, &config, health_checks).await?;
     let peer = peer_listener.as_ref().and_then(links::PeerListener::address);
     let control_client = librbd::client(control.clone())?;
     let registration = register::register(
@@ -477,7 +479,7 @@ async fn serve(registered: Registered, again: bool) -> anyhow::Result<Running> {
     let activity = metrics::top_responder(service.clone(), &registration.key);
     let follower = MapFollower::start(&store, &registration.key, Some(activity)).await?;
     service_map::register(&control, &config).await;
-    let has_plain_links = peer_listener.as_ref().is_some_and(|listener| !listener.is_secure());
+    let has_plain_links = peer_listener.is_some() && !config.peer_secure;
     let security_health =
         security_health::monitor(control.clone(), service.clone(), follower.maps(), has_plain_links);
     let has_shards = Arc::<AtomicBool>::default();
@@ -544,6 +546,7 @@ async fn serve(registered: Registered, again: bool) -> anyhow::Result<Running> {
     running.plane.spawn(TaskKind::Monitor, ceph_options);
     running.serve_nvme(finder.clone());
     running.announce_location();
+    running.keep_map_copy();
     let announce = portals::follow(
         finder,
         store.clone(),

@@ -160,8 +160,8 @@ pub struct Config {
     /// Listening address for peer daemons. Port 0 selects a free port. `None` selects the address of the daemon's Ceph
     /// client.
     pub peer_address: Option<SocketAddr>,
-    /// Whether connections to other LUS daemons are encrypted. `None` follows Ceph's `ms_cluster_mode`.
-    pub peer_secure: Option<bool>,
+    /// Whether connections to other LUS daemons are encrypted.
+    pub peer_secure: bool,
     /// The pool that holds the LUS map.
     pub pool: String,
     /// Number of threads that serve connections.
@@ -187,6 +187,8 @@ pub struct Config {
     pub soft_threshold_percent: u8,
     /// How often pool usage is queried from the monitors.
     pub pool_usage_interval: Duration,
+    /// Address of the Prometheus endpoint, without its port. `None` selects the address of the links to other daemons.
+    pub metrics_address: Option<SocketAddr>,
     /// Port of the Prometheus endpoint. `None` disables the endpoint.
     pub metrics_port: Option<u16>,
     /// Resource limits of the data path.
@@ -357,7 +359,7 @@ impl Config {
             nvme_portals: Vec::new(),
             nvme_discovery_port: None,
             peer_address: None,
-            peer_secure: None,
+            peer_secure: true,
             pool: String::new(),
             shards: 1,
             data_clients: 1,
@@ -370,6 +372,7 @@ impl Config {
             suspends_disks: true,
             soft_threshold_percent: 0,
             pool_usage_interval: Duration::ZERO,
+            metrics_address: None,
             metrics_port: None,
             limits: Limits::default(),
             hostname: environment.hostname.clone(),
@@ -492,10 +495,7 @@ impl Config {
         self.nvme_discovery_port =
             u16::try_from(s.number("lus_nvme_discovery_port")).ok().filter(|port| *port != 0);
         self.peer_address = s.portals("lus_peer_address").pop();
-        self.peer_secure = match s.text("lus_peer_mode") {
-            "ceph" => None,
-            mode => Some(mode == "secure"),
-        };
+        self.peer_secure = s.text("lus_peer_mode") != "crc";
         self.pool = s.text("lus_pool").to_owned();
         let cores = Some(s.number("lus_cores")).filter(|cores| *cores != 0).unwrap_or(cores);
         let set = ["lus_shards", "lus_data_clients", "lus_data_client_threads"].map(|name| s.number(name));
@@ -511,6 +511,7 @@ impl Config {
             in_use => 100 - in_use as u8,
         };
         self.pool_usage_interval = s.time("lus_pool_usage_interval");
+        self.metrics_address = s.portals("lus_metrics_address").pop();
         self.metrics_port = u16::try_from(s.number("lus_metrics_port")).ok().filter(|port| *port != 0);
         if !s.text("lus_host_name").is_empty() {
             self.hostname = s.text("lus_host_name").to_owned();

@@ -14,6 +14,7 @@ use lus_map::{Code, HealthSubject, InstanceKey, LusMap, caps};
 use lus_map_store::{Objects, RadosObjects, StoreError, peer_key};
 use lusd_ceph::Cluster;
 use lusd_common::health::HealthChecks;
+use lusd_control::portals;
 use lusd_iscsi_tcp::connection;
 use lusd_iscsi_tcp::service::IscsiService;
 use lusd_peer::{Accepted, HeartbeatThread, Peers};
@@ -40,7 +41,7 @@ pub struct PeerListener {
 
 impl PeerListener {
     /// Reads the key with which daemons authenticate each other, creating it if this is the first daemon, and binds the
-    /// listening address. `ceph` is the local IP address of the daemon's Ceph client.
+    /// listening address.
     ///
     /// If caps are missing, the key is corrupt or the bind fails, this raises a health check and returns `None`. The
     /// daemon then serves without peer links.
@@ -50,11 +51,10 @@ impl PeerListener {
     pub async fn open(
         control: &Cluster,
         config: &Config,
-        ceph: Option<IpAddr>,
         health_checks: &HealthChecks,
     ) -> anyhow::Result<Option<Self>> {
         let why = match read_key(control, config).await? {
-            Ok(key) => match Self::bind(control, config, ceph, key) {
+            Ok(key) => match Self::bind(control, config, key) {
                 Ok(listener) => {
                     health_checks.clear(Code::DaemonLink, &HealthSubject::Daemon);
                     return Ok(Some(listener));
@@ -72,23 +72,17 @@ impl PeerListener {
         Ok(None)
     }
 
-    fn bind(control: &Cluster, config: &Config, ceph: Option<IpAddr>, key: PeerKey) -> anyhow::Result<Self> {
+    fn bind(control: &Cluster, config: &Config, key: PeerKey) -> anyhow::Result<Self> {
         let number = |name: &str, default: u16| {
             control.conf_get(name).ok().and_then(|text| text.parse().ok()).unwrap_or(default)
         };
         let ports = number("ms_bind_port_min", *PORTS.start())..=number("ms_bind_port_max", *PORTS.end());
-        let set = config.peer_address;
-        let ip = set.map(|address| address.ip()).or(ceph).unwrap_or(Ipv4Addr::LOCALHOST.into());
-        let port = set.map(|address| address.port()).filter(|port| *port != 0);
-        let as_ceph =
-            || control.conf_get("ms_cluster_mode").is_ok_and(|mode| mode.trim().starts_with("secure"));
-        let secure = config.peer_secure.unwrap_or_else(as_ceph);
-        Ok(Self { listener: lusd_peer::bind(ip, port, ports)?, key, secure })
-    }
-
-    /// Whether this daemon requires encryption on its links.
-    pub fn is_secure(&self) -> bool {
-        self.secure
+        let port = config.peer_address.map(|address| address.port()).filter(|port| *port != 0);
+        Ok(Self {
+            listener: lusd_peer::bind(local_ip(control, config), port, ports)?,
+            key,
+            secure: config.peer_secure,
+        })
     }
 
     /// Returns the bound address, to be registered in the map.
@@ -120,6 +114,12 @@ impl PeerListener {
         tokio::spawn(receive(streams, service.iscsi.clone(), maps, has_shards));
         Ok((peers, heartbeats))
     }
+}
+
+/// The address at which other daemons reach this one: `lus_peer_address`, or else that of its Ceph client.
+pub fn local_ip(control: &Cluster, config: &Config) -> IpAddr {
+    let ceph = || portals::ip_of(&control.address().to_string().parse().ok()?);
+    config.peer_address.map(|address| address.ip()).or_else(ceph).unwrap_or(Ipv4Addr::LOCALHOST.into())
 }
 
 /// Raises a health check for each link to another daemon that has a persistent fault. Commands for an LU are forwarded

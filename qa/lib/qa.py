@@ -407,6 +407,7 @@ class Target:
         names = {*self.lus, *(entry["lu"] for entry in json.loads(listed.stdout or "[]"))}
         self.lus = []
         self.cluster.lus("target", "rm", self.iqn, "--yes-i-really-mean-it", check=False)
+        self.cluster.lus("restriction", "rm", "--target", self.iqn, "--if-exists", check=False)
         for name in sorted(names):
             self.cluster.lus("lu", "rm", name, "--yes-i-really-mean-it", check=False)
 

@@ -11,8 +11,15 @@ ROOT = pathlib.Path(__file__).resolve().parents[2]
 SAVED = ROOT / "qa" / "interfaces"
 # The kinds of line that need a cluster.
 METRIC, DERIVED = "metric ", "derived "
-# This default now follows the cores, and still gives one client on a node with fewer than 16. doc/earlier-builds.md says so.
-FOLLOWS_CORES = {"default lusd lus_data_clients = `1`": "default lusd lus_data_clients = `0`"}
+# The defaults that have changed before 1.0.0.
+CHANGED = {
+    # This default now follows the cores, and still gives one client on a node with fewer than 16. doc/earlier-builds.md says so.
+    "default lusd lus_data_clients = `1`": "default lusd lus_data_clients = `0`",
+    # Both values mean encryption. CHANGELOG.md says so.
+    "default lusd lus_peer_mode = `ceph`": "default lusd lus_peer_mode = `secure`",
+}
+# The REST API now refuses the edits that raised this check. CHANGELOG.md says so.
+NEVER_RAISED = {"health LUS_RESTRICTION_DROPPED"}
 
 
 def of_source(root: pathlib.Path) -> set[str]:
@@ -46,4 +53,4 @@ def of_metrics(scrape: str) -> set[str]:
 
 
 def released() -> set[str]:
-    return {FOLLOWS_CORES.get(line, line) for path in SAVED.glob("*.txt") for line in path.read_text().splitlines()}
+    return {CHANGED.get(line, line) for path in SAVED.glob("*.txt") for line in path.read_text().splitlines()} - NEVER_RAISED

@@ -17,7 +17,7 @@ _DATA = (
     *("qa map-backup", "qa recovery-sample", "qa other-clients", "qa site-oracle", "qa mirror-restarts"),
 )
 _AVAILABILITY = ("qa outages", "qa partitions", "qa two-daemons", "qa crashing-disk", "qa hung-data-pool", "qa many-lus", "suite failover")
-_ACCESS = ("qa revocation", "qa address-rules", "qa withdrawn-keys", "qa admission", "suite auth", "suite admin-model")
+_ACCESS = ("qa revocation", "qa confirmations", "qa address-rules", "qa withdrawn-keys", "qa admission", "suite auth", "suite admin-model")
 _LINUX = ("suite thrash", "suite upgrade")
 # Without the builds and the cluster that these steps need.
 STEPS = frozenset((*_BASE, *_DATA, *_AVAILABILITY, *_ACCESS, *_LINUX))

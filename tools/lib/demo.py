@@ -49,7 +49,7 @@ class Demo:
     def create(self):
         """The admin command's four steps."""
         self._lus("target", "create", TARGET, "--open")
-        self._lus("lu", "create", LU, LU_SIZE)
+        self._create_disk(LU, LU_SIZE)
         self._lus("lun", "map", TARGET, LU)
         mapped = json.loads(self._output(self.lus, "lun", "ls", TARGET, "-f", "json"))
         self.lun = next(entry["lun"] for entry in mapped if entry["lu"] == LU)
@@ -152,6 +152,11 @@ Log out every host first; the next demo writes the disk anew.
         self._output("mke2fs", "-q", "-F", "-t", "ext4", "-L", "lus-demo", "-d", files, unfinished, LU_SIZE)
         unfinished.rename(image)
         shutil.rmtree(files)
+
+    def _create_disk(self, name: str, size: str) -> None:
+        """A second demo keeps the disk of the first, with its data."""
+        if all(lu["name"] != name for lu in json.loads(self._output(self.lus, "lu", "ls", "-f", "json"))):
+            self._lus("lu", "create", name, size)
 
     def _lus(self, *words):
         progress("demo", "lus " + " ".join(words))

@@ -23,7 +23,7 @@ def run(cluster: Cluster) -> None:
 class NvmeDemo(Demo):
     def create(self) -> None:
         self._lus("target", "create", SUBSYSTEM, "--open")
-        self._lus("lu", "create", LU, LU_SIZE)
+        self._create_disk(LU, LU_SIZE)
         self._lus("lun", "map", SUBSYSTEM, LU)
 
     def await_lun(self) -> None:

@@ -18,7 +18,7 @@ EXEMPT = {
     "lus lu resume": "needs daemons that crash, and changes no image; qa/checks/crashing-disk runs it",
     "lus map promote": "needs a second cluster; qa/checks/site-loss runs it",
     "lus lu resync": "needs a second cluster; qa/checks/second-copies runs it",
-    "lus restriction ack": "only ends a health warning; qa/checks/renames runs it",
+    "lus restriction ack": "does nothing",
     "lus report": "only reads",
     "lus version": "only reads",
     "lus host test": "changes only its own scratch disk, with the code of modelled commands; qa/checks/host-test runs it",

@@ -193,7 +193,7 @@ class Changed(unittest.TestCase):
         for path, wanted in {
             "qa/checks/images": {"qa images"},
             "qa/suites/lus/smoke/base.yaml": {"suite smoke"},
-            "tools/lus/src/api/call.rs": {"qa api"},
+            "tools/lus/src/api/call.rs": {"qa api", "qa api-edits"},
             "lusd/scsi/tests/device_server/atomic.rs": set(),
             "qa/lib/test_cu.py": {"suite conformance"},
             "doc/internals/map.md": set(),

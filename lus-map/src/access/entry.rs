@@ -83,15 +83,6 @@ impl Entry {
         Some(Self::Mapping(mapping.target.clone(), mapping.host.clone(), Disk::of(map.lu(&mapping.lu)?)))
     }
 
-    /// The corresponding entry of the target `new`.
-    pub(super) fn in_target(&self, new: &Iqn) -> Self {
-        let mut entry = self.clone();
-        if let Self::Target(target) | Self::Host(target, _) | Self::Mapping(target, ..) = &mut entry {
-            *target = new.clone();
-        }
-        entry
-    }
-
     /// The target, unless this is a disk.
     pub fn target(&self) -> Option<&Iqn> {
         match self {

@@ -1,4 +1,4 @@
-//! Gives returning hosts and disks their restrictions back, for clients that can neither state nor confirm them.
+//! Gives returning hosts and disks their restrictions back.
 //!
 //! Invariant: no host loses access that it had before the change, and no host gets the restriction of another.
 //! Limits only delay I/O, so a host gets them back even where they also cover its other disks.
@@ -121,7 +121,7 @@ fn takes_limits(map: &LusMap, entry: &Entry) -> bool {
 
 /// The entry that can take the restriction, if there is one.
 fn place(before: &Access<'_>, ended: &Ended) -> Option<Entry> {
-    let Ended { entry, successor, restriction, is_return, is_foreign, .. } = ended;
+    let Ended { entry, successor, restriction, is_return, .. } = ended;
     let takes_no_access = || match successor {
         Entry::Target(target) => before.is_unused(target),
         Entry::Host(target, host) => {
@@ -134,7 +134,7 @@ fn place(before: &Access<'_>, ended: &Ended) -> Option<Entry> {
         }
         Entry::Mapping(..) | Entry::Disk(_) => true,
     };
-    (*is_return && !is_foreign && takes_no_access()).then(|| successor.clone())
+    (*is_return && takes_no_access()).then(|| successor.clone())
 }
 
 /// Returns `None` if `place` cannot express the restriction together with its own.

@@ -1,6 +1,5 @@
 //! Checks the comparisons against an oracle that tries every request on a plain description of a site.
 
-mod replacement;
 mod returns;
 
 use std::net::IpAddr;

@@ -1,5 +1,6 @@
 //! Current I/O load per host and LU, as reported by a daemon to `lus top`.
 
+use std::collections::BTreeSet;
 use std::ops::AddAssign;
 
 use serde::{Deserialize, Serialize};
@@ -24,6 +25,9 @@ pub struct LoadReport {
     /// Combined load of the omitted pairs.
     #[serde(default)]
     pub rest: Load,
+    /// The IDs of the LUs to which the omitted pairs have written.
+    #[serde(default)]
+    pub more_written: BTreeSet<String>,
     /// The busiest thread of each kind.
     #[serde(default)]
     pub threads: Vec<ThreadLoad>,
@@ -131,6 +135,7 @@ impl LoadReport {
         let rest = rows.split_off(max.min(rows.len()));
         (self.rows, self.more, self.rest) = (rows, rest.len(), Load::default());
         rest.iter().for_each(|row| self.rest += &row.load);
+        self.more_written = rest.into_iter().filter(|row| row.load.writes > 0).map(|row| row.id).collect();
     }
 }
 

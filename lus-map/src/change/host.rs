@@ -12,6 +12,7 @@ use crate::map::nvme::check_protocol;
 use crate::model::lun_quarantine::{LunQuarantine, PLACEHOLDER_IQN};
 use crate::model::{BASE_WRITER, Host, LunMapping};
 use crate::value::id::Iqn;
+use crate::value::visible::check_new_name;
 
 /// Maximum number of hosts across all targets.
 pub const HOSTS_MAX: usize = 65_536;
@@ -30,6 +31,7 @@ pub fn add(map: &LusMap, origin: &Origin, target: &Iqn, initiator: &Iqn) -> Resu
             message: format!("host '{initiator}' already exists in target '{target}'"),
         });
     }
+    check_new_name("host name", initiator.as_str())?;
     if map.hosts.len() >= HOSTS_MAX {
         return Err(Refusal::TooMany { what: "hosts", limit: HOSTS_MAX });
     }
@@ -157,6 +159,7 @@ pub fn rename(
     let no_such = || Refusal::NoSuchHost { target: target.clone(), initiator: old.clone() };
     let host = map.host(target, old).ok_or_else(no_such)?;
     check_protocol(target, new)?;
+    check_new_name("host name", new.as_str())?;
     if [old, new].iter().any(|name| name.as_str() == PLACEHOLDER_IQN) {
         let why = format!("{PLACEHOLDER_IQN} is the REST API's placeholder");
         return Err(Refusal::Invalid { what: "host name", why });

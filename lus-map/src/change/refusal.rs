@@ -8,7 +8,7 @@ use crate::model::limits::InvalidLimit;
 use crate::model::lun_quarantine::LunQuarantine;
 use crate::model::portal::PortalAddress;
 use crate::operation::{Conflict, Operation, State};
-use crate::value::id::{ClientAddr, DaemonId, Epoch, GroupName, Iqn, LuId, LuName, Lun, Wwn};
+use crate::value::id::{ClientAddr, DaemonId, Epoch, GroupName, InvalidName, Iqn, LuId, LuName, Lun, Wwn};
 use crate::value::interval::Interval;
 use crate::value::network::Network;
 use std::net::IpAddr;
@@ -685,6 +685,12 @@ impl Refusal {
 impl From<SubsystemConflict> for Refusal {
     fn from(conflict: SubsystemConflict) -> Self {
         Self::Subsystem(Box::new(conflict))
+    }
+}
+
+impl From<InvalidName> for Refusal {
+    fn from(InvalidName { what, text, why }: InvalidName) -> Self {
+        Self::Invalid { what, why: format!("'{text}': {why}") }
     }
 }
 

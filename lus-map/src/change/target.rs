@@ -7,6 +7,7 @@ use crate::map::key::Key;
 use crate::model::nvme::DISCOVERY_NQN;
 use crate::model::{BASE_WRITER, Target};
 use crate::value::id::Iqn;
+use crate::value::visible::check_new_name;
 
 /// Maximum number of targets. Bounds the SendTargets response to an initiator that may see all of them.
 pub const TARGETS_MAX: usize = 4096;
@@ -22,6 +23,7 @@ pub fn create(map: &LusMap, origin: &Origin, iqn: &Iqn, open: bool) -> Result<Ch
         }
         return Ok(Change::Already { message: format!("target '{iqn}' already exists") });
     }
+    check_new_name("target name", iqn.as_str())?;
     if iqn.as_str() == DISCOVERY_NQN {
         return Err(Refusal::Invalid { what: "NQN", why: format!("{iqn} is reserved for discovery") });
     }

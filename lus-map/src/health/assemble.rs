@@ -23,7 +23,6 @@ pub fn assemble(map: &LusMap, seen: &Observations, now: Timestamp) -> Vec<Health
         map_state::disabled(map),
         stale,
         map_state::missing_caps(&seen.missing_caps),
-        map_state::dropped_restrictions(&seen.notices),
         paths::one_path(map, &seen.logins, now),
         images::primary_twice(map, &seen.primary_twice),
         images::mirrored_clones(map, &seen.mirrored_clones),

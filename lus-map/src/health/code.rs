@@ -187,7 +187,7 @@ codes! {
         "I/O to a logical unit does not complete, although Ceph promptly answers its owner for the same objects", "the disk's \
          owner restarts by itself, unless lus health detail asks you to restart it; report the bug, unless placement groups were created again";
     LuErrors "LUS_LU_ERRORS" Warn, "1 logical unit returns I/O errors", "{} logical units return I/O errors",
-        "hosts get medium errors from a logical unit: its data cannot be read or written, or was partly erased", "see lus health detail for the cause, \
+        "hosts get I/O errors from a logical unit: its data cannot be read or written, or was partly erased", "see lus health detail for the cause, \
          and ceph health detail for damaged data";
     LuReleased "LUS_LU_RELEASED" Warn, "1 logical unit is released", "{} logical units are released",
         "a disk was released with lus lu release, or for a command such as a rollback; hosts get NOT READY", "wait for that command, or \
@@ -257,10 +257,6 @@ codes! {
         "a connection began with a CHAP secret or NVMe key that is no longer valid, or before its host needed one. It \
          keeps its access, and its host may be refused at the next login", "give the host its current key, and log its paths out \
          and in one at a time; then end the remaining connections with lus host disconnect TARGET HOST --withdrawn";
-    RestrictionDropped "LUS_RESTRICTION_DROPPED" Warn, "1 restriction may have been dropped", "{} restrictions may have been dropped",
-        "a client of the REST API, such as the Dashboard or gwcli, has removed a restricted host, group, target or LUN, or a \
-         disk with a snapshot schedule. If that was part of a rename or another edit, the new one lacks the restriction or \
-         schedule", "set it again if it should apply; then run lus restriction ack. Rename hosts with lus host rename";
     HostRefused "LUS_HOST_REFUSED" Warn, "1 login is refused repeatedly", "{} logins are refused repeatedly",
         "a host's logins are refused repeatedly: its CHAP secret or NVMe key is wrong, it was not added to the target, its \
          address is not allowed, or the target no longer exists", "see lus health detail for the cause \

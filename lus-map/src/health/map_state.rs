@@ -18,12 +18,6 @@ pub(super) fn disabled(map: &LusMap) -> Option<HealthCheck> {
     HealthCheck::from_details(code, vec![Detail::new(Subject::Cluster, text)])
 }
 
-pub(super) fn dropped_restrictions(notices: &[String]) -> Option<HealthCheck> {
-    let detail =
-        notices.iter().map(|text| Detail::new(Subject::Cluster, text.as_str()).with_occurrence(text));
-    HealthCheck::from_details(Code::RestrictionDropped, detail.collect())
-}
-
 /// Detects that the map was replaced by an older copy, because a daemon or an LU's ownership record has seen a later
 /// epoch. `unknown` holds the records of LUs that are not in the map: either the map has lost those LUs, or `lus lu rm`
 /// is about to remove the records.

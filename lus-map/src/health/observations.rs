@@ -38,8 +38,6 @@ pub struct Observations {
     pub behind: Vec<(LuId, CopyLag)>,
     /// LUs whose image was promoted in a way that LUS cannot judge.
     pub unverified: Vec<LuId>,
-    /// The unacknowledged notices of restrictions that the REST API may have dropped.
-    pub notices: Vec<String>,
     /// The status of each LU's image and lock.
     pub lus: Vec<LuStatus>,
     /// The daemons' own health reports, and the daemons that did not respond.

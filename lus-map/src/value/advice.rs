@@ -5,6 +5,7 @@ use std::borrow::Cow;
 use std::fmt::{self, Display, Write};
 
 use crate::value::id::ImageSpec;
+use crate::value::visible::is_invisible;
 
 /// Formats a shell command. Each `{}` becomes exactly one word, quoted if necessary.
 ///
@@ -30,15 +31,15 @@ impl<T: Display> Display for ShellWord<T> {
         if !text.is_empty() && text.chars().all(is_plain) {
             return f.write_str(&text);
         }
-        if !text.chars().any(char::is_control) {
+        if !text.contains(is_invisible) {
             return write!(f, "'{}'", text.replace('\'', r"'\''"));
         }
-        // Control characters must not reach the terminal, and only `$'...'` quoting can escape them.
+        // Control characters must not reach the terminal, and invisible ones may not survive a paste. Only `$'...'` quoting can escape them.
         f.write_str("$'")?;
         for c in text.chars() {
             match c {
                 '\'' | '\\' => write!(f, "\\{c}")?,
-                c if c.is_control() => {
+                c if is_invisible(c) => {
                     c.to_string().bytes().try_for_each(|byte| write!(f, "\\{byte:03o}"))?
                 }
                 c => f.write_char(c)?,
@@ -48,14 +49,14 @@ impl<T: Display> Display for ShellWord<T> {
     }
 }
 
-/// Escapes the control characters in a name that comes from outside LUS, such as that of a snapshot.
+/// Escapes the control and invisible characters in a name that comes from outside LUS, such as that of a snapshot.
 pub fn printable(text: &str) -> Cow<'_, str> {
-    escape(text, char::is_control)
+    escape(text, is_invisible)
 }
 
 /// Like [`printable`], but keeps line feeds. For multi-line text.
 pub fn printable_lines(text: &str) -> Cow<'_, str> {
-    escape(text, |c| c.is_control() && c != '\n')
+    escape(text, |c| is_invisible(c) && c != '\n')
 }
 
 fn escape(text: &str, is_escaped: impl Fn(char) -> bool) -> Cow<'_, str> {

@@ -21,14 +21,18 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::error::StoreError;
 use crate::objects::{Acknowledge, NotifyReply};
 use crate::probe;
+use crate::secrets::SecretStore;
 use crate::store::MapStore;
 
 /// How long one notify waits for a daemon that does not answer. RADOS allows no less.
 const NOTIFY_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a daemon delays its reply while the epochs are pending.
 const REPLY_DELAY_MAX: Duration = Duration::from_millis(400);
-/// How long the question is repeated for a daemon that has answered, but has not confirmed.
-const PENDING_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long the question is repeated. A daemon that has failed is fenced sooner.
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long the question is repeated while no client watches the object, so that no daemon can confirm or fence. A
+/// daemon that is starting has its watch sooner.
+const UNWATCHED_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay before the question is repeated.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
@@ -91,45 +95,81 @@ fn serving(map: &LusMap) -> impl Iterator<Item = &DaemonInstance> {
     })
 }
 
+/// The daemons that a change still waits for.
+struct Wait<'a> {
+    daemons: BTreeSet<InstanceKey>,
+    given_up: &'a BTreeSet<DaemonId>,
+    start: Instant,
+    last_watched: Instant,
+}
+
+impl<'a> Wait<'a> {
+    fn new(map: &LusMap, given_up: &'a BTreeSet<DaemonId>) -> Self {
+        let (daemons, start) = (serving(map).map(DaemonInstance::key).collect(), Instant::now());
+        Self { daemons, given_up, start, last_watched: start }
+    }
+
+    fn note_watchers(&mut self, reply: &NotifyReply) {
+        if reply.missing + reply.acks.len() > 0 {
+            self.last_watched = Instant::now();
+        }
+    }
+
+    /// Drops the daemons that have stopped or are fenced. Returns whether to ask the others again.
+    async fn continues(&mut self, store: &MapStore) -> bool {
+        if !self.daemons.is_empty()
+            && let Ok(latest) = store.latest().await
+        {
+            // A new instance registers before it fences its predecessor.
+            let is_unfenced = |key: &InstanceKey| {
+                latest.daemon(&key.id).is_some_and(|next| next.key() != *key && !next.to_fence.is_empty())
+            };
+            self.daemons
+                .retain(|key| serving(&latest).any(|daemon| daemon.key() == *key) || is_unfenced(key));
+        }
+        let continues = self.daemons.iter().any(|daemon| !self.given_up.contains(&daemon.id))
+            && self.start.elapsed() < CONFIRM_TIMEOUT
+            && self.last_watched.elapsed() < UNWATCHED_TIMEOUT;
+        if continues {
+            sleep(RETRY_DELAY).await;
+        }
+        continues
+    }
+
+    fn unconfirmed(self) -> BTreeSet<DaemonId> {
+        self.daemons.into_iter().map(|daemon| daemon.id).collect()
+    }
+}
+
 impl MapStore {
-    /// Waits until the daemons enforce the changes from epoch `first` up to `map`. Returns the daemons that have not
-    /// confirmed that, and so may still serve hosts under an older map.
+    /// Waits until each daemon enforces the changes from epoch `first` up to `map`, has stopped or is fenced. Returns
+    /// the others, which may still serve hosts under an older map.
     ///
-    /// A daemon that does not answer is given up after a second. One that answers, or that is in `alive`, gets 10 s.
-    /// Daemons that have stopped or are fenced need not answer. If RADOS fails, the daemons stay unconfirmed.
+    /// The wait lasts for at most 60 s, and for 10 s once no daemon watches the map. The daemons in `given_up` are
+    /// asked, but not waited for.
     pub async fn confirm(
         &self,
         first: Epoch,
         map: &LusMap,
-        mut alive: BTreeSet<InstanceKey>,
+        given_up: &BTreeSet<DaemonId>,
     ) -> BTreeSet<DaemonId> {
-        let deadline = Instant::now() + PENDING_TIMEOUT;
-        let mut unconfirmed: BTreeSet<InstanceKey> = serving(map).map(DaemonInstance::key).collect();
-        while !unconfirmed.is_empty() {
-            match self.ask(first, map.epoch()).await {
-                Ok(replies) => {
-                    unconfirmed.retain(|daemon| replies.get(daemon) != Some(&true));
-                    alive.extend(replies.into_keys());
-                }
-                Err(error) => tracing::warn!(%error, "cannot ask the daemons to confirm a change of the map"),
+        let mut wait = Wait::new(map, given_up);
+        while !wait.daemons.is_empty() {
+            if let Err(error) = self.ask(first, map.epoch(), &mut wait).await {
+                tracing::warn!(%error, "cannot ask the daemons to confirm a change of the map");
             }
-            if !unconfirmed.is_empty()
-                && let Ok(latest) = self.latest().await
-            {
-                unconfirmed.retain(|key| serving(&latest).any(|daemon| daemon.key() == *key));
-            }
-            if unconfirmed.is_disjoint(&alive) || Instant::now() >= deadline {
+            if !wait.continues(self).await {
                 break;
             }
-            sleep(RETRY_DELAY).await;
         }
-        unconfirmed.into_iter().map(|daemon| daemon.id).collect()
+        wait.unconfirmed()
     }
 
-    /// Returns whether each daemon that answers enforces the epochs.
-    async fn ask(&self, first: Epoch, last: Epoch) -> Result<BTreeMap<InstanceKey, bool>, StoreError> {
+    /// Removes the daemons that enforce the epochs from `wait`.
+    async fn ask(&self, first: Epoch, last: Epoch, wait: &mut Wait<'_>) -> Result<(), StoreError> {
         let payload = Bytes::from(format!("confirm {first} {last}"));
         let reply = self.inner.objects.notify(MAP_OBJECT, payload, NOTIFY_TIMEOUT).await?;
+        wait.note_watchers(&reply);
         let (mut replies, mut unnamed) = (BTreeMap::new(), Vec::new());
         for (index, ack) in reply.acks.iter().enumerate() {
             let text = str::from_utf8(ack).unwrap_or_default();
@@ -145,20 +185,32 @@ impl MapStore {
             let named = |(client, epoch)| Some((names.remove(client)?, epoch >= last));
             replies.extend(unnamed.into_iter().filter_map(named));
         }
-        Ok(replies)
+        wait.daemons.retain(|daemon| replies.get(daemon) != Some(&true));
+        Ok(())
     }
 
-    /// Returns the daemons that have not confirmed a change of the secrets, given the `reply` to its notify.
-    pub async fn confirm_secrets(&self, map: &LusMap, reply: &NotifyReply) -> BTreeSet<DaemonId> {
-        let mut unconfirmed: BTreeSet<InstanceKey> = serving(map).map(DaemonInstance::key).collect();
-        if !unconfirmed.is_empty() {
+    /// Like [`confirm`](Self::confirm), for a change of `secrets` whose notify has got `reply`.
+    pub async fn confirm_secrets(
+        &self,
+        map: &LusMap,
+        secrets: &SecretStore,
+        mut reply: NotifyReply,
+        given_up: &BTreeSet<DaemonId>,
+    ) -> BTreeSet<DaemonId> {
+        let mut wait = Wait::new(map, given_up);
+        while !wait.daemons.is_empty() {
+            wait.note_watchers(&reply);
             let names = self.daemons_by_client().await.unwrap_or_default();
             // A daemon that cannot read the new secrets acknowledges without a version.
             let confirmed = reply.clients.iter().zip(&reply.acks).filter(|(_, version)| !version.is_empty());
             for name in confirmed.filter_map(|(client, _)| names.get(client)) {
-                unconfirmed.remove(name);
+                wait.daemons.remove(name);
             }
+            if !wait.continues(self).await {
+                break;
+            }
+            reply = secrets.notify().await;
         }
-        unconfirmed.into_iter().map(|daemon| daemon.id).collect()
+        wait.unconfirmed()
     }
 }

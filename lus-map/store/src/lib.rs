@@ -24,6 +24,7 @@ mod activity;
 mod changes;
 mod commit;
 mod confirm;
+mod copies;
 mod error;
 mod event_archive;
 mod hazard;
@@ -32,7 +33,6 @@ mod logins;
 #[cfg(any(test, feature = "memory"))]
 pub mod memory;
 mod mutes;
-mod notices;
 mod objects;
 mod peers;
 mod probe;
@@ -52,12 +52,12 @@ pub use activity::{ActivityReplies, ActivityReporter};
 pub use changes::MapChanges;
 pub use commit::{Commit, Committed, NotifyOutcome, PendingNotify, Updated};
 pub use confirm::DeferredConfirmation;
+pub use copies::{CopyStore, MapCopy};
 pub use error::StoreError;
 pub use event_archive::ARCHIVED_MAX;
 pub use hazard::describe_hazard;
 pub use lease::{Acquisition, LeaseSnapshot, Renewal};
 pub use logins::LoginStore;
-pub use notices::Notice;
 pub use objects::{
     Acknowledge, Boxed, NotifyReply, ObjectEvent, ObjectWatch, Objects, OmapRange, Read, ReadReply, Write,
 };

@@ -66,7 +66,6 @@ enum Step {
     /// A client removes everything and adds it again, as the Ceph Dashboard does.
     Rebuild {
         target: usize,
-        renames: bool,
         hosts_first: bool,
         is_reversed: bool,
     },
@@ -118,7 +117,7 @@ impl Site {
         format!("iqn.2026-11.io.lus:{kind}{}", self.names).parse().unwrap()
     }
 
-    /// Follows the steps of a commit in `lus`. Only the rules of another target may need a confirmation, which is given.
+    /// Follows the steps of a commit in `lus`.
     fn commit(&mut self, by: By, request: impl Fn(&LusMap, &Origin) -> Result<Change, Refusal>) {
         let origin = origin(self.map.epoch().0);
         let Change::Make { increment, .. } = request(&self.map, &origin).unwrap() else { return };
@@ -133,11 +132,7 @@ impl Site {
                 next = self.map.apply(&increment).unwrap();
             }
             let left = ended(&before, &Access::new(&next, None), &self.remembered);
-            assert!(
-                !left.iter().any(|end| end.widens() && !end.is_foreign),
-                "'{}' is refused: {left:#?}",
-                increment.why
-            );
+            assert!(!left.iter().any(|end| end.widens()), "'{}' is refused: {left:#?}", increment.why);
         }
         let after = Access::new(&next, None);
         self.remembered.add_removals(&before, &after, origin.when);
@@ -209,18 +204,18 @@ impl Site {
         self.asked.remove(name);
     }
 
-    fn rebuild(&mut self, old: &Iqn, new: &Iqn, target: &Target, hosts_first: bool, is_reversed: bool) {
+    fn rebuild(&mut self, name: &Iqn, target: &Target, hosts_first: bool, is_reversed: bool) {
         let mut hosts = Vec::from_iter(target.hosts.iter().filter(|(_, host)| !host.is_idle));
-        hosts.iter().for_each(|(host, asked)| self.detach(old, host, asked));
-        target.shared.keys().for_each(|disk| self.unmap_disk(old, None, *disk));
-        self.remove(old);
-        self.commit(By::Api, |map, origin| change::target::create(map, origin, new, false));
+        hosts.iter().for_each(|(host, asked)| self.detach(name, host, asked));
+        target.shared.keys().for_each(|disk| self.unmap_disk(name, None, *disk));
+        self.remove(name);
+        self.commit(By::Api, |map, origin| change::target::create(map, origin, name, false));
         if is_reversed {
             hosts.reverse();
         }
-        hosts.iter().filter(|_| hosts_first).for_each(|(host, _)| self.add_host(By::Api, new, host));
-        target.shared.keys().for_each(|disk| self.map_disk(By::Api, new, None, *disk, true));
-        hosts.iter().for_each(|(host, asked)| self.attach(By::Api, new, host, asked));
+        hosts.iter().filter(|_| hosts_first).for_each(|(host, _)| self.add_host(By::Api, name, host));
+        target.shared.keys().for_each(|disk| self.map_disk(By::Api, name, None, *disk, true));
+        hosts.iter().for_each(|(host, asked)| self.attach(By::Api, name, host, asked));
     }
 
     fn run(&mut self, step: Step) {
@@ -243,7 +238,7 @@ impl Site {
             | Step::Rebuild { target: index, .. } => index % self.asked.len(),
         };
         let (name, target) = self.asked.iter().nth(index).unwrap();
-        let (mut name, mut target) = (name.clone(), target.clone());
+        let (name, mut target) = (name.clone(), target.clone());
         let present = Vec::from_iter(
             target.hosts.iter().filter(|(_, host)| !host.is_idle).map(|(name, _)| name.clone()),
         );
@@ -287,7 +282,7 @@ impl Site {
                 let (host, asked) = target.hosts.iter_mut().nth(index).unwrap();
                 match asked.is_idle {
                     true => self.attach(By::Api, &name, host, asked),
-                    // The last host stays, because only a host with its disk identifies a renamed target.
+                    // The last host stays, because the other steps pick one.
                     false if present.len() == 1 => return,
                     false => self.detach(&name, host, asked),
                 }
@@ -299,10 +294,8 @@ impl Site {
                 self.attach(By::Api, &name, &host, &asked);
                 target.hosts.insert(host, asked);
             }
-            Step::Rebuild { renames, hosts_first, is_reversed, .. } => {
-                let new = if renames { self.new_name("target") } else { name.clone() };
-                self.rebuild(&name, &new, &target, hosts_first, is_reversed);
-                name = new;
+            Step::Rebuild { hosts_first, is_reversed, .. } => {
+                self.rebuild(&name, &target, hosts_first, is_reversed)
             }
         }
         self.asked.insert(name, target);
@@ -356,8 +349,8 @@ fn steps() -> impl Strategy<Value = Step> {
         1 => index().prop_map(Step::Retire),
         4 => (index(), index()).prop_map(|(target, host)| Step::Toggle(target, host)),
         2 => (index(), disk()).prop_map(|(target, disk)| Step::Join(target, disk)),
-        3 => (index(), flag(), flag(), flag())
-            .prop_map(|(target, renames, hosts_first, is_reversed)| Step::Rebuild { target, renames, hosts_first, is_reversed }),
+        3 => (index(), flag(), flag())
+            .prop_map(|(target, hosts_first, is_reversed)| Step::Rebuild { target, hosts_first, is_reversed }),
     ]
 }
 

@@ -1,4 +1,4 @@
-//! Health check for LUs that return medium errors to initiators.
+//! Health check for LUs that return medium or hardware errors to initiators. A failed write is a hardware error.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -32,7 +32,8 @@ impl MediumErrorMonitor {
     ) {
         let mut before = std::mem::take(&mut self.0);
         for (id, unit) in units {
-            let errors = unit.errors.count(SenseKey::MediumError);
+            let errors =
+                unit.errors.count(SenseKey::MediumError) + unit.errors.count(SenseKey::HardwareError);
             let half_erased = is_half_erased(unit);
             let seen = before.remove(id).unwrap_or_default();
             if half_erased {
@@ -84,7 +85,7 @@ mod tests {
         };
         units[&id].errors.record(SenseKey::IllegalRequest);
         assert_eq!(reported(), "", "that is the host's fault");
-        units[&id].errors.record(SenseKey::MediumError);
+        units[&id].errors.record(SenseKey::HardwareError);
         assert!(reported().starts_with("RADOS cannot read"), "{}", reported());
         tokio::time::advance(CLEAR_AFTER).await;
         assert_eq!(reported(), "");

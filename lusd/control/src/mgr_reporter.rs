@@ -117,10 +117,9 @@ impl MgrReporter {
         let targets: Vec<Iqn> = map.targets().map(|target| target.iqn.clone()).collect();
         let logins = self.logins.read_with_sessions(&targets).await?;
         let silent_commands = self.records.interrupted(map.lus()).await?;
-        let notices = self.store.notices().await?;
         let map = self.store.latest().await?;
         let unserved = unserved(&map, records, now());
-        Ok((Observations { unserved, logins, silent_commands, notices, ..Observations::default() }, map))
+        Ok((Observations { unserved, logins, silent_commands, ..Observations::default() }, map))
     }
 }
 

@@ -25,6 +25,8 @@ use crate::watchdog::Condition;
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// How long all links must be down while RADOS works. After a network outage, a link may take 2 s to reconnect.
 const PARTITION_MIN: Duration = Duration::from_secs(3);
+/// The additional wait if no link has ever worked, because another daemon may still be starting.
+const FIRST_LINK_DELAY: Duration = Duration::from_secs(7);
 /// Two daemons lose their link together. One that reaches hosts and monitors waits this much longer, and so remains.
 const HEALTHY_DELAY: Duration = Duration::from_secs(2);
 /// Interval between attempts of a daemon that has had to keep its paths.
@@ -108,17 +110,27 @@ impl SelfIsolation {
         }
     }
 
+    /// How much longer to wait because no link has worked yet, as behind a new firewall. Returns `None` if a link works,
+    /// or if hosts rely on every daemon's own paths: without floating portals, such a site needs no links.
+    fn first_link_delay(&self) -> Option<Duration> {
+        let peers = self.lost_peers()?;
+        if peers.iter().any(|peer| self.links.borrow().connectivity.reach(peer) != Reach::Unknown) {
+            return Some(Duration::ZERO);
+        }
+        self.maps.borrow().floating_portals().next()?;
+        // The daemon that has served longest gives way last.
+        let is_oldest = peers.iter().all(|peer| peer.up_from > self.me.up_from);
+        Some(FIRST_LINK_DELAY * if is_oldest { 2 } else { 1 })
+    }
+
     /// Returns `None` unless there is a lasting partition, and otherwise whether the daemon has lost its hosts too.
     /// `host_test` keeps the time and the result of the last test of the hosts.
     async fn detect_partition(&self, host_test: &mut Option<(Instant, Option<bool>)>) -> Option<bool> {
-        // A site whose links have never worked, as behind a firewall, relies on every daemon's own paths.
-        self.lost_peers()?
-            .iter()
-            .find(|peer| self.links.borrow().connectivity.reach(peer) != Reach::Unknown)?;
+        let first_link_delay = self.first_link_delay()?;
         // List the hosts first, because the connections of unreachable ones time out.
         let sessions = self.service.sessions.list().into_iter().filter(|it| it.nexus.via.is_none());
         let hosts = sessions.flat_map(|it| it.members).map(|(_, connection)| connection.peer()).collect();
-        self.stays_partitioned(PARTITION_MIN).await?;
+        self.stays_partitioned(PARTITION_MIN + first_link_delay).await?;
         let answers = match *host_test {
             Some((at, answers)) if at.elapsed() < HOST_TEST_VALIDITY => answers,
             _ => host_test.insert((Instant::now(), hosts::any_answers(&self.helper, hosts).await)).1,

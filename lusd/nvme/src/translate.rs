@@ -25,6 +25,7 @@ pub(crate) const TASK_SET_FULL: u8 = 0x28;
 
 const NOT_READY: u8 = 0x2;
 const MEDIUM_ERROR: u8 = 0x3;
+const HARDWARE_ERROR: u8 = 0x4;
 const ILLEGAL_REQUEST: u8 = 0x5;
 pub(crate) const UNIT_ATTENTION: u8 = 0x6;
 const DATA_PROTECT: u8 = 0x7;
@@ -175,7 +176,7 @@ pub(crate) fn failure(status: u8, sense: &[u8]) -> Status {
             Some((ABORTED_COMMAND, 0x47, _)) => Status::TRANSIENT_TRANSPORT_ERROR,
             Some((NOT_READY | UNIT_ATTENTION | COPY_ABORTED | ABORTED_COMMAND, ..)) => Status::PATH_ERROR,
             Some((MEDIUM_ERROR, 0x11, _)) => Status::UNRECOVERED_READ,
-            Some((MEDIUM_ERROR, ..)) => Status::WRITE_FAULT,
+            Some((MEDIUM_ERROR, ..) | (HARDWARE_ERROR, 0x0c | 0x31, _)) => Status::WRITE_FAULT,
             Some((ILLEGAL_REQUEST, 0x20, _)) => Status::INVALID_OPCODE,
             Some((ILLEGAL_REQUEST, 0x21, _)) => Status::LBA_OUT_OF_RANGE,
             Some((ILLEGAL_REQUEST, 0x25, _)) => Status::INVALID_NAMESPACE,

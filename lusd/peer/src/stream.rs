@@ -6,12 +6,15 @@
 //!   length (4, little endian)  data and its tag (16)                      encrypted, each record with the next nonce
 //! ```
 
+use std::borrow::Cow;
 use std::io::{self, IoSlice};
 use std::net::{Ipv4Addr, TcpStream as StdTcpStream};
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use lus_map::InstanceKey;
+use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 
@@ -30,6 +33,8 @@ const LENGTH_BYTES: usize = 4;
 const WIRE_BYTES_MAX: usize = HEAD_BYTES + RECORD_BYTES_MAX + TAG_BYTES;
 /// Nonce of the first data record. Nonce 0 is used by the final handshake message.
 const FIRST_NONCE: u64 = 1;
+/// The idle time after which TCP probes the connection of a relay.
+const KEEPALIVE_TIME: Duration = Duration::from_secs(60);
 
 /// A connection to another daemon. Written data may stay buffered until the stream is flushed.
 #[derive(Debug)]
@@ -116,36 +121,32 @@ impl<S> PeerStream<S> {
 
     /// Encodes as much of `bufs` as fits into one record, and returns the number of bytes consumed.
     fn seal(&mut self, bufs: &[IoSlice<'_>]) -> io::Result<usize> {
-        let head = if self.keys.is_some() { LENGTH_BYTES } else { HEAD_BYTES };
         self.out.clear();
-        self.out.resize(head, 0);
         self.sent = 0;
-        for buf in bufs {
-            let room = head + RECORD_BYTES_MAX - self.out.len();
-            self.out.extend_from_slice(&buf[..buf.len().min(room)]);
-        }
-        let len = self.out.len() - head;
-        if len == 0 {
-            self.out.clear();
-            return Ok(0);
-        }
-        match &self.keys {
-            None => {
-                let length = u32::try_from(len).expect("a record is short").to_le_bytes();
-                let sum = checksum(&length, &self.out[head..]);
-                self.out[..LENGTH_BYTES].copy_from_slice(&length);
-                self.out[LENGTH_BYTES..head].copy_from_slice(&sum.to_le_bytes());
+        let len = bufs.iter().map(|buf| buf.len()).sum::<usize>().min(RECORD_BYTES_MAX);
+        let Some(first) = bufs.iter().find(|buf| !buf.is_empty()) else { return Ok(0) };
+        let Some(keys) = &self.keys else {
+            self.out.resize(HEAD_BYTES, 0);
+            for buf in bufs {
+                let room = HEAD_BYTES + len - self.out.len();
+                self.out.extend_from_slice(&buf[..buf.len().min(room)]);
             }
-            Some(keys) => {
-                let plain = self.out.split_off(head);
-                self.out.resize(head + len + TAG_BYTES, 0);
-                let sealed = keys.write_message(self.nonce_out, &plain, &mut self.out[head..]);
-                let sealed = sealed.map_err(io::Error::other)?;
-                self.nonce_out += 1;
-                self.out[..head]
-                    .copy_from_slice(&u32::try_from(sealed).expect("a record is short").to_le_bytes());
-            }
-        }
+            let length = u32::try_from(len).expect("a record is short").to_le_bytes();
+            let sum = checksum(&length, &self.out[HEAD_BYTES..]);
+            self.out[..LENGTH_BYTES].copy_from_slice(&length);
+            self.out[LENGTH_BYTES..HEAD_BYTES].copy_from_slice(&sum.to_le_bytes());
+            return Ok(len);
+        };
+        // A relay writes one buffer at a time, which needs no copy.
+        let plain = match first.get(..len) {
+            Some(whole) => Cow::Borrowed(whole),
+            None => bufs.iter().flat_map(|buf| buf.iter().copied()).take(len).collect(),
+        };
+        self.out.resize(LENGTH_BYTES + len + TAG_BYTES, 0);
+        let sealed = keys.write_message(self.nonce_out, &plain, &mut self.out[LENGTH_BYTES..]);
+        let sealed = u32::try_from(sealed.map_err(io::Error::other)?).expect("a record is short");
+        self.nonce_out += 1;
+        self.out[..LENGTH_BYTES].copy_from_slice(&sealed.to_le_bytes());
         Ok(len)
     }
 }
@@ -157,7 +158,7 @@ impl PeerStream {
     ///
     /// # Errors
     /// If a socket cannot be created.
-    pub async fn into_tcp(mut self) -> io::Result<StdTcpStream> {
+    pub async fn into_tcp(self) -> io::Result<StdTcpStream> {
         if self.keys.is_none() {
             return self.inner.into_std();
         }
@@ -165,7 +166,7 @@ impl PeerStream {
         let near = TcpStream::connect(listener.local_addr()?).await?;
         near.set_nodelay(true)?;
         let address = near.local_addr()?;
-        let mut far = loop {
+        let far = loop {
             let (far, from) = listener.accept().await?;
             // Another local process may have connected to the loopback port, so accept only our own connection.
             if from == address {
@@ -173,8 +174,22 @@ impl PeerStream {
             }
         };
         far.set_nodelay(true)?;
-        tokio::spawn(async move { tokio::io::copy_bidirectional(&mut self, &mut far).await });
+        // The relay must end if the other daemon's node dies after the user's close.
+        SockRef::from(&self.inner).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE_TIME))?;
+        tokio::spawn(self.relay(far));
         near.into_std()
+    }
+
+    /// Copies data in both directions. A forwarder takes a closed connection as proof that the owner has ended its
+    /// commands, so any other failure, such as a damaged record, leaves both ends silent until its user times out.
+    async fn relay(mut self, mut local: TcpStream) {
+        use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
+        let size = RECORD_BYTES_MAX;
+        let ended = tokio::io::copy_bidirectional_with_sizes(&mut self, &mut local, size, size).await;
+        if ended.is_err_and(|error| !matches!(error.kind(), BrokenPipe | ConnectionReset | UnexpectedEof)) {
+            // The user's close ends the copy, with or without an error.
+            let _ = tokio::io::copy(&mut local, &mut tokio::io::sink()).await;
+        }
     }
 }
 

@@ -107,6 +107,33 @@ async fn peer_stream_converts_into_a_tcp_stream() {
 }
 
 #[tokio::test]
+async fn damaged_record_of_an_encrypted_stream_does_not_look_like_a_close_by_the_peer() {
+    let identity = |id: &str| Identity {
+        me: InstanceKey { id: id.parse().unwrap(), up_from: Epoch(1) },
+        key: PeerKey::new([3; 32]),
+        secure: true,
+    };
+    let (a, b) = (identity("a"), identity("b"));
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+    let address = listener.local_addr().unwrap();
+    let far = async {
+        let (mut stream, _) = listener.accept().await.unwrap();
+        handshake::respond(&mut stream, &b, |_, _| None).await.unwrap();
+        stream
+    };
+    let near = async { dial(&a, &b.me, address, Purpose::Stream).await.unwrap().into_tcp().await.unwrap() };
+    let (near, mut far) = tokio::join!(near, far);
+    let mut near = TcpStream::from_std(near).unwrap();
+    far.write_all(&[&32u32.to_le_bytes()[..], &[0; 32]].concat()).await.unwrap();
+    for end in [&mut near, &mut far] {
+        let read = tokio::time::timeout(std::time::Duration::from_millis(100), end.read(&mut [0; 4])).await;
+        assert!(read.is_err(), "{read:?}");
+    }
+    drop(near);
+    assert_eq!(far.read(&mut [0; 4]).await.unwrap(), 0, "the close propagates");
+}
+
+#[tokio::test]
 async fn peer_stream_is_refused_once_the_daemon_stops_accepting_streams() {
     let (mut all, _maps) = daemons(2);
     let b = all.pop().unwrap();

@@ -87,7 +87,7 @@ pub enum Fault {
     SpaceAllocationFailed,
     /// UNRECOVERED READ ERROR.
     UnrecoveredRead,
-    /// WRITE ERROR.
+    /// WRITE ERROR. Its key is HARDWARE ERROR, because Linux would repeat a MEDIUM ERROR with this code without end.
     Write,
     /// INTERNAL TARGET FAILURE.
     InternalTargetFailure,
@@ -151,7 +151,7 @@ impl Fault {
             Fault::SoftwareWriteProtected => SenseCode::new(DataProtect, 0x27, 0x02),
             Fault::SpaceAllocationFailed => SenseCode::new(DataProtect, 0x27, 0x07),
             Fault::UnrecoveredRead => SenseCode::new(MediumError, 0x11, 0x00),
-            Fault::Write => SenseCode::new(MediumError, 0x0c, 0x00),
+            Fault::Write => SenseCode::new(HardwareError, 0x0c, 0x00),
             Fault::InternalTargetFailure => SenseCode::new(HardwareError, 0x44, 0x00),
             Fault::Miscompare => SenseCode::new(SenseKey::Miscompare, 0x1d, 0x00),
             Fault::OutOfService => SenseCode::new(NotReady, 0x04, 0x03),

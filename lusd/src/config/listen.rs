@@ -7,7 +7,7 @@ use lus_map::Network;
 
 use super::{Config, Settings, options, with_port};
 
-/// An entry of `lus_portal`, `lus_nvme_portals` or `lus_peer_address`.
+/// An entry of `lus_portal`, `lus_nvme_portals`, `lus_peer_address` or `lus_metrics_address`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Listen {
     /// An address, or a wildcard.
@@ -85,6 +85,11 @@ impl Config {
             self.nvme_portals = with_port(&self.portals, options::NVME_PORT);
         }
         self.peer_address = self.settings.resolved("lus_peer_address", local)?.pop();
+        // Hosts must not lose a daemon for the sake of its metrics.
+        let metrics = self.settings.resolved("lus_metrics_address", local);
+        let metrics = metrics
+            .inspect_err(|error| tracing::warn!(%error, "the metrics stay at the address of the links"));
+        self.metrics_address = metrics.unwrap_or_default().pop();
         Ok(())
     }
 }

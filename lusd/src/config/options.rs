@@ -34,6 +34,8 @@ pub enum Kind {
     NvmePortals,
     /// One [`Listen`], or the empty string.
     AddressOrNone,
+    /// One [`Listen`] without a port, which may be a wildcard, or the empty string.
+    IpOrNone,
 }
 
 /// One row of [`OPTIONS`].
@@ -120,9 +122,9 @@ pub const OPTIONS: &[OptionSpec] = &[
     row(
         "lus_peer_mode",
         Kind::Choice(&["ceph", "crc", "secure"]),
-        "ceph",
-        "protection of links between daemons: checksums (crc), encryption (secure), or follow ms_cluster_mode \
-         (ceph). A link is encrypted if either end requires it",
+        "secure",
+        "protection of links between daemons: encryption (secure, or its synonym ceph), or only checksums (crc). A \
+         link is encrypted if either end requires it",
     ),
     row(
         "lus_pool",
@@ -311,11 +313,17 @@ pub const OPTIONS: &[OptionSpec] = &[
         "maximum number of RBD images per pool that are opened or closed concurrently; disks that hosts wait for count separately",
     ),
     row(
+        "lus_metrics_address",
+        Kind::IpOrNone,
+        "",
+        "address of the Prometheus endpoint; 0.0.0.0: all IPv4 addresses; [::]: all addresses; empty: the address of \
+         the links to other daemons",
+    ),
+    row(
         "lus_metrics_port",
         Kind::Count(0, u16::MAX as u64),
         "0",
-        "port of the Prometheus endpoint, which listens on all addresses and shows host and disk names without \
-         authentication; 0: disabled",
+        "port of the Prometheus endpoint, which shows host and disk names without authentication; 0: disabled",
     ),
     row("lus_host_name", Kind::Text, "", "name of this machine in the LUS map; empty: the system's hostname"),
     row(
@@ -391,7 +399,7 @@ pub enum Value {
     Time(Duration),
     /// A value of [`Kind::Portals`] or [`Kind::PortalsOrNone`].
     Portals(Vec<Listen>),
-    /// A value of [`Kind::AddressOrNone`]. Port 0 means that no port was given.
+    /// A value of [`Kind::AddressOrNone`] or [`Kind::IpOrNone`]. Port 0 means that no port was given.
     Address(Option<Listen>),
 }
 
@@ -459,7 +467,13 @@ impl OptionSpec {
                 .map(Value::Time)
                 .ok_or(BadValue::Form("a time such as 0, 30, 10m or 2h, or unlimited")),
             Kind::Portals => portals(text, ISCSI_PORT).map(Value::Portals),
-            Kind::AddressOrNone if text.is_empty() => Ok(Value::Address(None)),
+            Kind::AddressOrNone | Kind::IpOrNone if text.is_empty() => Ok(Value::Address(None)),
+            Kind::IpOrNone => {
+                let address = Listen::parse(text, 0).filter(|address| address.port() == 0);
+                let form =
+                    BadValue::Form("an address without a port, such as 192.0.2.1 or [::], or a subnet");
+                address.map(|address| Value::Address(Some(address))).ok_or(form)
+            }
             Kind::AddressOrNone => {
                 let address = Listen::parse(text, 0).filter(|address| !address.is_wildcard());
                 let form = BadValue::Form(
@@ -494,6 +508,7 @@ impl OptionSpec {
             Kind::Portals | Kind::NvmePortals => "ADDR[/BITS][:PORT],...".to_owned(),
             Kind::PortalsOrNone => "ADDR[:PORT],...".to_owned(),
             Kind::AddressOrNone => "ADDR[/BITS][:PORT]".to_owned(),
+            Kind::IpOrNone => "ADDR[/BITS]".to_owned(),
         }
     }
 }

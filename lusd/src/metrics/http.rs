@@ -6,7 +6,7 @@
 
 use std::convert::Infallible;
 use std::io;
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -56,55 +56,52 @@ impl Drop for Server {
 }
 
 impl Server {
-    /// Starts the server. Returns `None` if no metrics port is configured.
-    pub fn start(serving: Arc<DaemonState>) -> Option<Self> {
-        let (port, health_checks) =
-            (serving.config.metrics_port?, serving.service.block.health_checks.clone());
+    /// Starts the server, by default at `link_ip`, which is in Ceph's network. Returns `None` if no metrics port is
+    /// configured.
+    pub fn start(serving: Arc<DaemonState>, link_ip: IpAddr) -> Option<Self> {
+        let ip = serving.config.metrics_address.map_or(link_ip, |address| address.ip());
+        let address = SocketAddr::new(ip, serving.config.metrics_port?);
+        let health_checks = serving.service.block.health_checks.clone();
         let read = move || text(&serving.metrics()).unwrap_or_default();
-        Some(Self(tokio::spawn(run(port, health_checks, read))))
+        Some(Self(tokio::spawn(run(address, health_checks, read))))
     }
 }
 
-/// Listens on all addresses of the node.
-fn listen(port: u16) -> io::Result<TcpListener> {
-    let bind = |domain, address: SocketAddr| {
-        let socket = Socket::new(domain, Type::STREAM, Some(Protocol::TCP))?;
-        if domain == Domain::IPV6 {
-            socket.set_only_v6(false)?;
-        }
-        // A restart must not wait for the old connections' TIME_WAIT.
-        socket.set_reuse_address(true)?;
-        socket.set_nonblocking(true)?;
-        socket.bind(&address.into())?;
-        socket.listen(BACKLOG)?;
-        TcpListener::from_std(socket.into())
-    };
-    match bind(Domain::IPV6, (Ipv6Addr::UNSPECIFIED, port).into()) {
-        // Fall back to IPv4, because IPv6 may be unavailable.
-        Err(error) if error.kind() != io::ErrorKind::AddrInUse => {
-            bind(Domain::IPV4, (Ipv4Addr::UNSPECIFIED, port).into())
-        }
-        bound => bound,
+fn listen(address: SocketAddr) -> io::Result<TcpListener> {
+    let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
+    if address.is_ipv6() {
+        socket.set_only_v6(false)?;
     }
+    // A restart must not wait for the old connections' TIME_WAIT.
+    socket.set_reuse_address(true)?;
+    socket.set_nonblocking(true)?;
+    socket.bind(&address.into())?;
+    socket.listen(BACKLOG)?;
+    TcpListener::from_std(socket.into())
 }
 
-/// Serves the output of `read` on `port` until the future is dropped. `read` runs on a blocking thread, so it may be
+/// Serves the output of `read` at `address` until the future is dropped. `read` runs on a blocking thread, so it may be
 /// slow.
-async fn run(port: u16, health_checks: Arc<HealthChecks>, read: impl Fn() -> String + Send + Sync + 'static) {
+async fn run(
+    address: SocketAddr,
+    health_checks: Arc<HealthChecks>,
+    read: impl Fn() -> String + Send + Sync + 'static,
+) {
     let listener = loop {
-        match listen(port) {
+        match listen(address) {
             Ok(listener) => break listener,
             Err(error) => {
-                let text = format!("cannot listen on port {port} (lus_metrics_port): {error}");
+                let (ip, port) = (address.ip(), address.port());
+                let text = format!("cannot listen on port {port} (lus_metrics_port) of {ip}: {error}");
                 if health_checks.raise(Code::DaemonMetrics, HealthSubject::Daemon, text) {
-                    warn!(port, %error, "cannot open the metrics port; will retry");
+                    warn!(%address, %error, "cannot open the metrics port; will retry");
                 }
             }
         }
         sleep(OPEN_RETRY_INTERVAL).await;
     };
     health_checks.clear(Code::DaemonMetrics, &HealthSubject::Daemon);
-    info!(port, "metrics for Prometheus");
+    info!(%address, "metrics for Prometheus");
     serve(listener, Arc::new(Page { read: Arc::new(read), last: Arc::default() })).await;
 }
 
@@ -185,6 +182,8 @@ async fn exchange(stream: TcpStream, page: Arc<Page>) {
 
 #[cfg(test)]
 mod tests {
+    use std::net::Ipv4Addr;
+
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     use super::*;
@@ -201,7 +200,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn metrics_request_waits_until_stalled_clients_that_fill_all_connection_slots_time_out() {
-        let listener = listen(0).unwrap();
+        let listener = listen((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
         let port = listener.local_addr().unwrap().port();
         let read = Arc::new(|| "up 1\n".to_owned());
         let server = tokio::spawn(serve(listener, Arc::new(Page { read, last: Arc::default() })));
@@ -243,14 +242,14 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn metrics_port_in_use_raises_a_health_check_until_it_is_free() {
-        // The server binds every address. Until it does, this socket keeps the kernel from assigning the port on any.
+        // Until the server has the port, this socket keeps the kernel from assigning it.
         let reserved = tokio::net::TcpSocket::new_v4().unwrap();
         reserved.set_reuseaddr(true).unwrap();
-        reserved.bind((Ipv4Addr::UNSPECIFIED, 0).into()).unwrap();
-        let port = reserved.local_addr().unwrap().port();
-        let taken = listen(port).unwrap();
+        reserved.bind((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
+        let address = reserved.local_addr().unwrap();
+        let (port, taken) = (address.port(), listen(address).unwrap());
         let health_checks = Arc::<HealthChecks>::default();
-        let server = tokio::spawn(run(port, health_checks.clone(), || "up 1\n".to_owned()));
+        let server = tokio::spawn(run(address, health_checks.clone(), || "up 1\n".to_owned()));
         sleep(OPEN_RETRY_INTERVAL / 2).await;
         let report = health_checks.report();
         assert_eq!(report.troubles[0].code, Code::DaemonMetrics.name());

@@ -11,7 +11,7 @@ use crate::reservations::{
 };
 
 const IN_PROGRESS: (u8, u8, u8) = (2, 0x04, 0x1b);
-const FAILED: (u8, u8, u8) = (3, 0x31, 0x03);
+const FAILED: (u8, u8, u8) = (4, 0x31, 0x03);
 const TEST_UNIT_READY: [u8; 6] = [0; 6];
 
 fn overwrite(flags: u8, header: u8, pattern: &[u8]) -> Command {

@@ -8,7 +8,7 @@ from admin_model.choice import Choices, NotApplicable
 from admin_model.disk_actions import is_unit
 from admin_model.model import Disk, Group, Host, Target
 from admin_model.verify import check_login
-from admin_model.world import REALLY, World
+from admin_model.world import CONFIRMED, REALLY, World
 from initiator import CHAP_NAME
 
 GROUP = "group"
@@ -42,7 +42,7 @@ def create_or_remove_target(world: World, choices: Choices) -> None:
         world.model.targets[iqn] = Target(iqn)
     elif by_rest and choices.chance("gateway", 0.5):
         world.must(choices.one("method", ("PUT gateway", "DELETE gateway")), iqn, "lus.cluster")
-    elif (world.run("DELETE target", iqn) if by_rest else world.must("lus target rm", iqn, REALLY)).ok:
+    elif (world.run("DELETE target", iqn, CONFIRMED) if by_rest else world.must("lus target rm", iqn, REALLY)).ok:
         del world.model.targets[iqn]
 
 
@@ -59,7 +59,7 @@ def add_host(world: World, choices: Choices) -> None:
 def remove_host(world: World, choices: Choices) -> None:
     target = _target(world, choices)
     name = _other_host(world, choices, target)
-    if (world.run("DELETE client", target.iqn, name) if choices.chance("rest", 0.4) else world.must("lus host rm", target.iqn, name, REALLY)).ok:
+    if (world.run("DELETE client", target.iqn, name, CONFIRMED) if choices.chance("rest", 0.4) else world.must("lus host rm", target.iqn, name, REALLY)).ok:
         del target.hosts[name]
         check_login(world, target, name)
 
@@ -70,7 +70,11 @@ def rename_host(world: World, choices: Choices) -> None:
     old = _other_host(world, choices, target)
     new = choices.one("new name", [name for name in world.other_hosts if name not in target.hosts])
     # The new name is refused if it knows another disk under one of the host's numbers.
-    if world.run("lus host rename", target.iqn, old, new, must=not target.view(old)).ok:
+    result = world.run("lus host rename", target.iqn, old, new, must=not target.view(old))
+    # That refusal comes first, so this confirmation covers only the old name's loss.
+    if "is connected to" in result.output and not result.ok:
+        result = world.must("lus host rename", target.iqn, old, new, REALLY)
+    if result.ok:
         target.hosts[new] = target.hosts.pop(old)
         check_login(world, target, old)
         check_login(world, target, new)
@@ -120,9 +124,12 @@ def unmap_disk(world: World, choices: Choices) -> None:
     disk = world.disk(choices, lambda disk: disk.key in scopes[scope] and _is_stable(world, disk))
     world.writer.unmount(disk)
     if scope == "reserve":
-        world.must("DELETE targetlun", target.iqn, f"disk={disk.name}")
+        is_used = any(disk.key in mapping for name, mapping in scopes.items() if name != scope)
+        qa.require(world.run("DELETE targetlun", target.iqn, f"disk={disk.name}", CONFIRMED).ok != is_used, "only a disk that nobody has may leave its target")
+        if is_used:
+            return
     elif scope in target.hosts and choices.chance("rest", 0.3):
-        world.must("DELETE clientlun", target.iqn, scope, f"disk={disk.name}")
+        world.must("DELETE clientlun", target.iqn, scope, f"disk={disk.name}", CONFIRMED)
     else:
         world.must("lus lun unmap", target.iqn, disk.name, *([] if scope == "all" else ["--group" if scope == GROUP else "--host", scope]))
     del scopes[scope][disk.key]
@@ -140,7 +147,7 @@ def join_or_leave_group(world: World, choices: Choices) -> None:
             host.group, target.groups[GROUP] = GROUP, group
     elif by_rest:
         # As with ceph-iscsi, the host keeps the group's disks.
-        if world.run("PUT hostgroup", target.iqn, GROUP, f"members={name}", "action=remove").ok:
+        if world.run("PUT hostgroup", target.iqn, GROUP, f"members={name}", "action=remove", CONFIRMED).ok:
             host.group, host.disks = None, {**host.disks, **group.disks}
     elif world.run("lus host group rm", target.iqn, GROUP, name, REALLY).ok:
         host.group = None
@@ -152,7 +159,7 @@ def remove_group(world: World, choices: Choices) -> None:
     if GROUP not in target.groups:
         raise NotApplicable
     by_rest = choices.chance("rest", 0.5)
-    if (world.run("DELETE hostgroup", target.iqn, GROUP) if by_rest else world.must("lus host group rm", target.iqn, GROUP, REALLY)).ok:
+    if (world.run("DELETE hostgroup", target.iqn, GROUP, CONFIRMED) if by_rest else world.must("lus host group rm", target.iqn, GROUP, REALLY)).ok:
         group = target.groups.pop(GROUP)
         for host in (target.hosts[name] for name in _members(target)):
             host.group, host.disks = None, {**host.disks, **(group.disks if by_rest else {})}
@@ -176,7 +183,7 @@ def restrict_addresses(world: World, choices: Choices) -> None:
     target = _target(world, choices)
     name = _other_host(world, choices, target)
     world.must("lus target allow", target.iqn, *choices.one("rule", (["--off"], ["0.0.0.0/0", "::/0"])))
-    world.must("lus host allow", target.iqn, name, OTHER_NETWORK)
+    world.must("lus host allow", target.iqn, name, OTHER_NETWORK, REALLY)
     initiator = world.initiators[target.iqn, name]
     qa.await_true(f"{initiator} is locked out", lambda: not initiator.is_logged_in() and not initiator.may_log_in(target.secret_of(name)), 30)
     world.must("lus host allow", target.iqn, name, "--off")

@@ -9,7 +9,7 @@ from admin_model.action import action
 from admin_model.choice import Choices, NotApplicable
 from admin_model.model import Disk, Host, Snapshot, State, Target, difference, stamp
 from admin_model.verify import fill
-from admin_model.world import DISKS_MAX, REALLY, World
+from admin_model.world import CONFIRMED, DATA_LOSS, DISKS_MAX, REALLY, World
 
 # Small objects, copied one at a time, make a flatten or a migration last long enough for another command to meet it.
 OBJECT_SIZES = {"16K": 6, "64K": 2, "1M": 1}
@@ -148,7 +148,7 @@ def snapshot(world: World, choices: Choices) -> None:
     if world.on_image(disk, *words):
         record_snapshot(world, disk, name, mark)
         if choices.chance("taken again", 0.2):
-            is_accepted = world.run("lus lu snap create", f"{disk.name}@{name}", "--fail-if-exists").ok
+            is_accepted = world.run("lus lu snap create", f"{disk.name}@{name}").ok
             qa.require(not is_accepted, f"the older snapshot {disk.name}@{name} passed for a new one")
 
 
@@ -171,7 +171,8 @@ def purge_snapshots(world: World, choices: Choices) -> None:
     disk = world.disk(choices, lambda disk: is_unit(disk) and disk.all_snapshots and not world.model.is_scheduled(disk))
     may_refuse = world.model.clones(disk) or any(world.is_in_use(it) or world.model.is_part(it) for it in disk.all_snapshots)
     # It may have parts of scheduled group snapshots.
-    if world.on_image(disk, "lus lu snap purge", disk.name, *world.past_readers, must=not (may_refuse or (disk.was_scheduled and world.has_used_groups))):
+    must = not (may_refuse or (disk.was_scheduled and world.has_used_groups))
+    if world.on_image(disk, "lus lu snap purge", disk.name, *DATA_LOSS, *world.past_readers, must=must):
         for snapshot in disk.all_snapshots:
             record_removal(world, snapshot)
 
@@ -302,18 +303,18 @@ def reacquire(world: World, choices: Choices) -> None:
 def trash(world: World, choices: Choices) -> None:
     disk = world.disk(choices)
     world.writer.unmount(disk)
-    result = world.run("lus lu trash", disk.name, REALLY, must=world.is_idle(disk) and not world.model.is_member(disk))
+    result = world.run("lus lu trash", disk.name, REALLY, must=world.is_idle(disk) and not world.model.is_member(disk) and not disk.mirrored)
     if result.ok:
         world.finish_destructive(disk)
-        qa.require(("mirroring" in result.output) == disk.mirrored, f"mirroring was {'on' if disk.mirrored else 'off'}, and the trash said: {result.output}")
-        disk.state, disk.mirrored = State.TRASHED, False
+        qa.require(not disk.mirrored, f"the trash has turned mirroring off: {result.output}")
+        disk.state = State.TRASHED
         world.model.unmap(disk)
 
 
 @action("disks", 6, overlaps=True)
 def restore(world: World, choices: Choices) -> None:
     disk = world.disk(choices, lambda disk: disk.state is State.TRASHED)
-    if world.on_image(disk, "lus lu restore", disk.name):
+    if world.on_image(disk, "lus lu restore", disk.name, "--unmapped"):
         disk.state = State.SERVED
         _register(world, disk)
 
@@ -326,7 +327,7 @@ def unmap_everywhere(world: World, disk: Disk) -> None:
             if mapping.pop(disk.key, None) is not None:
                 world.must("lus lun unmap", target.iqn, disk.name, *scope)
         if target.reserved.pop(disk.key, None) is not None:
-            world.must("DELETE targetlun", target.iqn, f"disk={disk.name}")
+            world.must("DELETE targetlun", target.iqn, f"disk={disk.name}", CONFIRMED)
 
 
 @action("disks", 1, overlaps=True)
@@ -336,7 +337,7 @@ def detach(world: World, choices: Choices) -> None:
     must = not world.model.is_member(disk)
     if must and choices.chance("rest", 0.4) and world.is_idle(disk):
         unmap_everywhere(world, disk)
-        done = world.on_image(disk, "DELETE disk", disk.name, "preserve_image=true")
+        done = world.on_image(disk, "DELETE disk", disk.name, "preserve_image=true", CONFIRMED)
     else:
         done = world.on_image(disk, "lus lu rm", disk.name, "--keep-image", REALLY, must=must)
     if done:

@@ -6,7 +6,7 @@ from admin_model.choice import Choices, NotApplicable
 from admin_model.disk_actions import clone_object_size, journal_mark, record_removal, record_snapshot, register_clone
 from admin_model.model import GROUP_SCOPE, Disk, GroupSnapshot, State
 from admin_model.verify import listed_group_snapshots
-from admin_model.world import DISKS_MAX, REALLY, World
+from admin_model.world import DATA_LOSS, DISKS_MAX, REALLY, World
 
 # Only guards against a hang. The leader cleans up a failed attempt after 20 s.
 SETTLE_S = 180
@@ -93,7 +93,7 @@ def remove_group_snapshots(world: World, choices: Choices) -> None:
     doomed = [choices.one("snapshot", usable)]
     # A purge would include scheduled snapshots that the model has not seen.
     if usable == model.group_snapshots and not any(disk.was_scheduled for disk in model.disks.values()) and choices.chance("purge", 0.5):
-        doomed, words = usable, ["lus lu group snap purge", world.group]
+        doomed, words = usable, ["lus lu group snap purge", world.group, *DATA_LOSS]
     else:
         words = ["lus lu group snap rm", world.group, doomed[0].name]
     parts = [part for whole in doomed for part in whole.parts]

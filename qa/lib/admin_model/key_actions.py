@@ -18,7 +18,7 @@ from admin_model.cluster_actions import require_whole_cluster
 from admin_model.ledger import Key, Kind, Login, Pair, expected_logins
 from admin_model.model import Host, Target
 from admin_model.verify import verify
-from admin_model.world import World
+from admin_model.world import REALLY, World
 from initiator import CHAP_NAME
 
 CODE = "LUS_WITHDRAWN_KEY_IN_USE"
@@ -49,7 +49,7 @@ def _adopt(world: World, key: Key) -> None:
     host = world.model.targets[key.target].hosts.setdefault(key.host, Host())
     if key.kind is Kind.TLS:
         if host.tls_key:
-            world.must("lus host tls drop-old", key.target, key.host)
+            world.must("lus host tls drop-old", key.target, key.host, REALLY)
         host.requires_tls, host.tls_key = True, key.text
     else:
         host.secret = key.text
@@ -57,7 +57,7 @@ def _adopt(world: World, key: Key) -> None:
 
 
 def _set(world: World, key: Key) -> None:
-    world.must(*_set_words(world, key))
+    world.must(*_set_words(world, key), *([REALLY] if key.kind is Kind.TLS else []))
     _adopt(world, key)
 
 
@@ -144,8 +144,10 @@ def revoke_leaked_keys(world: World, choices: Choices) -> None:
         for pair, kind in victims.items():
             _set(world, _new_key(pair, kind))
         valid = {pair: _connect_everywhere(world, stack, pair) for pair in victims}
+        dropped = {pair: leaked.pop(pair) for pair, kind in victims.items() if kind is Kind.TLS}
+        _require_answers("a connection outlasts lus host tls drop-old", dropped, False)
         _require_answers("a change of its key has interrupted a host", leaked, True)
-        _await_health(world, list(victims), True)
+        _await_health(world, list(leaked), True)
         is_for_all_hosts = choices.chance("all hosts", 0.5)
         for names in dict.fromkeys(pair[:1] if is_for_all_hosts else pair for pair in victims):
             world.must("lus host disconnect", *names, "--withdrawn")

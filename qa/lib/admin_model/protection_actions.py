@@ -4,9 +4,7 @@ import qa
 from admin_model.action import action
 from admin_model.choice import Choices
 from admin_model.protections import Watch
-from admin_model.world import REALLY, World
-
-CONFIRMED = "yes_i_really_mean_it=true"
+from admin_model.world import CONFIRMED, REALLY, World
 
 
 def _join_unrestricted_group(world: World, target: str, host: str, portal: str) -> None:
@@ -20,6 +18,8 @@ def _join_unrestricted_group(world: World, target: str, host: str, portal: str) 
         is_right = result.ok == bool(fields) and "the portal restriction" in result.output
         qa.require(is_right, f"a request that ends a portal restriction must say so, and needs a confirmation: {result.output}")
     world.must("lus host rm", target, host)
+    for group in ("old", "new"):
+        world.must("lus host group rm", target, group)
 
 
 @action("access", 1)
@@ -55,6 +55,6 @@ def change_protected_target(world: World, choices: Choices) -> None:
         qa.require(not refused.ok and is_named, f"a request has lifted a host's restrictions without confirmation: {refused.output}")
         qa.require(world.site.cluster.lus_json("host", "auth", "ls", target), "a refused request has removed the host's secret")
         removal = choices.one("removal", ("lus host rm", "DELETE client"))
-        checked(removal, host, *([CONFIRMED] if removal == "DELETE client" else []))
+        checked(removal, host, CONFIRMED if removal == "DELETE client" else REALLY)
     finally:
         world.run("lus target rm", target, REALLY)

@@ -1,4 +1,4 @@
-"""Removes, renames and adds in separate commands, as Cinder and the Ceph Dashboard do. No host may gain or lose access on the way."""
+"""Removes and adds in separate commands and requests. No host may gain or lose access on the way."""
 
 import json
 
@@ -6,7 +6,7 @@ import qa
 from admin_model.action import action
 from admin_model.choice import Choices
 from admin_model.verify import SETTLE_S
-from admin_model.world import REALLY, World
+from admin_model.world import CONFIRMED, REALLY, World
 from initiator import DATA_PROTECT, Initiator, IoError
 
 # No host logs in from this address.
@@ -53,6 +53,15 @@ def _add(world: World, target: str, disk: str, *fields: str) -> None:
             world.must("PUT clientlun", target, host, f"disk={disk}")
 
 
+def _add_with_lus(world: World, target: str, disk: str) -> None:
+    world.must("lus target create", target)
+    world.must("lus lu add", disk)
+    world.must("lus host add", target, *HOSTS.values())
+    world.must("lus host group add", target, "group", HOSTS["member"])
+    for role, host in HOSTS.items():
+        world.must("lus lun map", target, disk, *(("--group", "group") if role == "member" else ("--host", host)))
+
+
 def _apply_is_refused(world: World, target: str, disk: str) -> None:
     path, hosts = world.site.folder / "returning.json", [{"name": host, "luns": [disk]} for host in HOSTS.values()]
     path.write_text(json.dumps({"disks": [disk], "targets": [{"name": target, "hosts": hosts}]}))
@@ -62,56 +71,55 @@ def _apply_is_refused(world: World, target: str, disk: str) -> None:
 
 
 def _check_other_target(world: World, target: str, other: str, disk: str) -> None:
-    """The restrictions of a removed target reach neither a target that has already taken its disk over, nor a new host."""
+    """The restrictions of a removed target do not reach another target that gets its host and its disk."""
     world.must("lus target allow", target, ELSEWHERE)
-    world.must("PUT target", other)
-    world.must("PUT client", other, HOSTS["remote"])
-    world.must("lus lun map", other, disk)
     world.must("lus target rm", target, REALLY)
-    world.must("PUT client", other, NEWCOMER)
+    world.must("PUT target", other)
     for host in (HOSTS["remote"], NEWCOMER):
+        world.must("PUT client", other, host)
+        world.must("PUT clientlun", other, host, f"disk={disk}")
         _await_access(world, other, host, "write")
 
 
 @action("access", 1)
-def remove_rename_and_add(world: World, choices: Choices) -> None:
+def remove_and_add(world: World, choices: Choices) -> None:
     """The target and its disk exist only during this step, so the model need not know them."""
-    old, disk = f"{world.other_target}-old{world.step}", world.new_name(choices, world.site.pools[0])
-    new = f"{world.other_target}-new{world.step}" if choices.chance("rename the target", 0.7) else old
+    target, disk = f"{world.other_target}-returning{world.step}", world.new_name(choices, world.site.pools[0])
     other = f"{world.other_target}-other{world.step}"
     world.keeps_restrictions = True
     try:
-        _add(world, old, disk, "size=4M")
-        world.must("lus lun map", old, disk, "--host", HOSTS["reader"], "--read-only", "--replace")
-        world.must("lus lun map", old, disk, "--group", "group", "--read-only", "--replace")
-        world.must("lus host allow", old, HOSTS["remote"], ELSEWHERE)
-        world.must("lus host auth set", old, HOSTS["keyed"])
+        _add(world, target, disk, "size=4M")
+        world.must("lus lun map", target, disk, "--host", HOSTS["reader"], "--read-only", "--replace")
+        world.must("lus lun map", target, disk, "--group", "group", "--read-only", "--replace")
+        world.must("lus host allow", target, HOSTS["remote"], ELSEWHERE)
+        world.must("lus host auth set", target, HOSTS["keyed"])
         # The setting locks older programs out, so it needs a cluster that the episode controls.
         by_name = set() if world.site.daemons is None else {HOSTS["free"]}
         for host in by_name:
-            world.must("lus host register-by-name", old, host, "on")
-        _check(world, old)
+            world.must("lus host register-by-name", target, host, "on")
+        _check(world, target)
         for role, host in HOSTS.items():
             if role != "member" and choices.chance(f"unmap {role}", 0.5):
-                world.must("DELETE clientlun", old, host, f"disk={disk}")
+                qa.require(not world.run("DELETE clientlun", target, host, f"disk={disk}").ok, "a restricted target accepts a removal")
+                world.must("DELETE clientlun", target, host, f"disk={disk}", CONFIRMED)
             if choices.chance(f"remove {role}", 0.5):
-                world.must("lus host rm", old, host, REALLY)
-        world.must("lus target rm", old, REALLY)
+                world.must("lus host rm", target, host, REALLY)
+        world.must("lus target rm", target, REALLY)
         if choices.chance("remove the disk", 0.5):
             world.must("DELETE disk", disk, "preserve_image=true")
         else:
             world.must("lus lu rename", disk, disk + "r")
             disk += "r"
-        _apply_is_refused(world, new, disk)
-        _add(world, new, disk)
-        _check(world, new)
-        found = {it["host"] for it in world.site.cluster.lus_json("host", "ls", new) if it.get("register_by_name")}
+        _apply_is_refused(world, target, disk)
+        (_add if choices.chance("rest", 0.5) else _add_with_lus)(world, target, disk)
+        _check(world, target)
+        found = {it["host"] for it in world.site.cluster.lus_json("host", "ls", target) if it.get("register_by_name")}
         qa.require(found == by_name, f"the hosts {found} register by name after their return, expected {by_name}")
-        _check_other_target(world, new, other, disk)
+        _check_other_target(world, target, other, disk)
         world.site.checked["returning hosts"] += len(HOSTS)
     finally:
         world.keeps_restrictions = False
-        for target in sorted({old, new, other}):
-            world.run("lus target rm", target, REALLY, "--if-exists")
-            world.run("lus restriction rm", "--target", target, "--if-exists")
+        for name in (target, other):
+            world.run("lus target rm", name, REALLY, "--if-exists")
+            world.run("lus restriction rm", "--target", name, "--if-exists")
         world.run("lus lu rm", disk, REALLY, "--if-exists")

@@ -85,7 +85,8 @@ def apply_host(world: World, choices: Choices) -> None:
     entry["hosts"] = others
     for group in entry.get("groups", []):
         group["hosts"] = [member for member in group.get("hosts", []) if member != name]
-    _apply(world, spec, "--prune", *([REALLY] if target.view(name) else []), changes=True)
+    for_secret = ["--confirm", "data-loss"] if target.hosts[name].secret else []
+    _apply(world, spec, "--prune", *([REALLY] if target.view(name) else for_secret), changes=True)
     del target.hosts[name]
     check_login(world, target, name)
 
@@ -102,7 +103,7 @@ def apply_lun(world: World, choices: Choices) -> None:
     entry["luns"] = [lun for lun in entry.get("luns", []) if lun["disk"] != disk.name]
     if disk.key in target.disks:
         world.writer.unmount(disk)
-        _apply(world, spec, "--prune", changes=True)
+        _apply(world, spec, "--prune", "--confirm", "disruption", changes=True)
         del target.disks[disk.key]
         return
     read_only, number = choices.chance("read-only", 0.25), choices.one("number", (None, 0, 1, 2))

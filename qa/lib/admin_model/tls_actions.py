@@ -6,7 +6,7 @@ from admin_model.action import action
 from admin_model.choice import Choices, NotApplicable
 from admin_model.model import Host
 from admin_model.nvme_multipath import NvmeHost
-from admin_model.world import World
+from admin_model.world import REALLY, World
 from initiator import RETRY_S
 
 
@@ -29,14 +29,14 @@ def set_tls_key(world: World, choices: Choices) -> None:
     host, entry = _choose(world, choices, needs_key=False)
     old, key, path = entry.tls_key, nvme_tls.new_key(), world.site.folder / "tls-key"
     path.write_text(key)
-    said = world.must("lus host tls set", world.subsystem, host.name, "-i", path).output
+    said = world.must("lus host tls set", world.subsystem, host.name, "-i", path, REALLY).output
     qa.require(not nvme_tls.reveals(said, key, host.name, world.subsystem), "lus prints a key from a file")
     entry.requires_tls, entry.tls_key = True, key
     _expect(host, "its new key", key, True)
     _expect(host, "plain text", "", False)
     if old:
         _expect(host, "its former key", old, True)
-    world.must("lus host tls drop-old", world.subsystem, host.name)
+    world.must("lus host tls drop-old", world.subsystem, host.name, REALLY)
     if old:
         _expect(host, "a dropped key", old, False)
 

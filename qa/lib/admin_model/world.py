@@ -17,8 +17,13 @@ from admin_model.writer import Writer
 from initiator import Initiator
 
 REALLY = "--yes-i-really-mean-it"
+DATA_LOSS = ("--confirm", "data-loss")
+CONFIRMED = "yes_i_really_mean_it=true"
 # The commands and requests whose result depends on remembered restrictions.
-REMEMBERING = {"lus apply", "lus import", *(f"PUT {route}" for route in ("target", "targetauth", "targetlun", "client", "clientlun", "hostgroup", "disk"))}
+REMEMBERING = {
+    *(f"lus {it}" for it in ("apply", "import", "target create", "host add", "host rename", "host group add", "lun map", "lu add", "lu restore")),
+    *(f"PUT {route}" for route in ("target", "targetauth", "targetlun", "client", "clientlun", "hostgroup", "disk")),
+}
 DISKS_MAX = 6
 NQN = "nqn.2026-11.io.lus"
 
@@ -272,7 +277,7 @@ class World:
             cluster.lus("lu", "group", "rm", group, REALLY, check=False)
         for lu in self.units():
             if lu.get("trashed"):
-                cluster.lus("lu", "restore", lu["name"], check=False)
+                cluster.lus("lu", "restore", lu["name"], "--unmapped", check=False)
             cluster.lus("lu", "rm", lu["name"], "--keep-image", REALLY, check=False)
         # Clones are newer than their parents.
         for disk in reversed(self.model.disks.values()):

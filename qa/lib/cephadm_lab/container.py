@@ -130,7 +130,7 @@ def cut_power(gateways: Gateways) -> None:
 def drop_dead_host(gateways: Gateways) -> None:
     """A gateway can leave the service while its host is off. cephadm removes it when the host returns."""
     gateways.ensure_deployed()
-    lab, alone = gateways.lab, gateways.apply("gw1", gateways.running_image())
+    lab, alone = gateways.lab, gateways.apply("gw1", gateways.running_image()) + " --prune"
     _cut_gw2(lab)
     try:
         eventually("lus.gw2 is down", lambda: "gw2" not in gateways.up())

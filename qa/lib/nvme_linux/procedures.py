@@ -121,10 +121,10 @@ def access_changes(bed: Testbed) -> None:
         host.do(f"({writer}) &>/dev/null &")
         bed.lus("host", "group", "add", bed.nqn, "both", FIRST.nqn, SECOND.nqn)
         bed.lus("lun", "map", bed.nqn, disk, "--group", "both")
-        bed.lus("lun", "map", bed.nqn, disk, "--host", FIRST.nqn, "--replace")
+        bed.lus("lun", "map", bed.nqn, disk, "--host", FIRST.nqn, "--replace", SURE)
         await_write()
 
-        cut_off("target", "allow", bed.nqn, "127.9.9.9")
+        cut_off("target", "allow", bed.nqn, "127.9.9.9", SURE)
         bed.lus("target", "allow", bed.nqn, "--off")
         await_write()
 

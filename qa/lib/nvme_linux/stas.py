@@ -41,7 +41,7 @@ def stas(bed: Testbed) -> None:
         qa.await_true("nvme-stas connects", host.devices, 300, pause=3)
         bed.await_paths()
         before = identity()
-        bed.lus("host", "allow", bed.nqn, FIRST.nqn, "127.9.9.9")
+        bed.lus("host", "allow", bed.nqn, FIRST.nqn, "127.9.9.9", SURE)
         time.sleep(OUTAGE_S)
         qa.require(not host.paths() and listed() == len(bed.portals), f"in the grace period, {listed()} paths are listed and {host.paths()} are live")
         bed.lus("host", "allow", bed.nqn, FIRST.nqn, "--off")

@@ -53,6 +53,7 @@ class Testbed:
         finally:
             self.host.disconnect_all()
             self.lus("target", "rm", self.nqn, SURE)
+            self.lus("restriction", "rm", "--target", self.nqn, "--if-exists")
             for image in self.images:
                 self.lus("lu", "rm", image, SURE)
 

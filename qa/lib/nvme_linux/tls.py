@@ -9,7 +9,7 @@ import nvme_tls
 import qa
 from nvme_linux import capture, procedures
 from nvme_linux.host import BLOCK, FIRST, WAIT_S, Host, await_value, transport
-from nvme_linux.testbed import Testbed
+from nvme_linux.testbed import SURE, Testbed
 from vm.releases import FORKY_PATH
 
 # A pass spans many TLS records, and needs an R2T.
@@ -30,7 +30,7 @@ def _prepare(host: Host) -> None:
 
 def _set_key(bed: Testbed) -> None:
     """Generates a key, and runs on the host exactly the commands that `lus` prints."""
-    commands = bed.lus_json("host", "tls", "set", bed.nqn, FIRST.nqn)["commands"]
+    commands = bed.lus_json("host", "tls", "set", bed.nqn, FIRST.nqn, SURE)["commands"]
     try:
         bed.host.do("\n".join(commands))
     except qa.Failed as error:

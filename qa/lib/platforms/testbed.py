@@ -52,6 +52,7 @@ class Testbed:
         finally:
             self.logout()
             self.lus("target", "rm", self.target, SURE)
+            self.lus("restriction", "rm", "--target", self.target, "--if-exists")
             for image in self.images:
                 self.lus("lu", "rm", image, SURE)
 

@@ -41,7 +41,9 @@ class Node:
     def busiest_since(self, before: list[Socket]) -> Socket:
         """Returns the connection that has sent the most since the listing `before`."""
         earlier = {(socket.local, socket.peer): socket.acknowledged for socket in before}
-        return max(self.sockets(), key=lambda socket: socket.acknowledged - earlier.get((socket.local, socket.peer), 0))
+        # The relay of an encrypted link carries nearly the same bytes.
+        remote = [socket for socket in self.sockets() if not socket.peer.startswith("127.0.0.1:")]
+        return max(remote, key=lambda socket: socket.acknowledged - earlier.get((socket.local, socket.peer), 0))
 
     def stall(self, socket: Socket) -> None:
         """Drops the packets of one IPv4 connection. Heartbeats and all other connections are not affected.

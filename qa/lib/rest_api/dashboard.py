@@ -92,7 +92,9 @@ class Dashboard:
     def _finish(self, task: dict[str, Any]) -> None:
         end = time.monotonic() + TASK_S
         while time.monotonic() < end:
-            for done in self.ask("GET", "api/task")["finished_tasks"]:
+            tasks = self.ask("GET", "api/task")
+            # Edits of one target have the same name and metadata. The latest of them is listed first.
+            for done in [] if tasks["executing_tasks"] else tasks["finished_tasks"]:
                 if (done["name"], done["metadata"]) == (task["name"], task["metadata"]):
                     qa.require(done["success"], f"{task}: {done['exception']}")
                     return

@@ -1,4 +1,4 @@
-"""Restrictions that were set with `lus` outlive the edits of the Ceph Dashboard and the detaches of Cinder. Part of qa/checks/api."""
+"""Restrictions that were set with `lus` stop the edits of the Ceph Dashboard, and outlive the detaches of Cinder. Part of qa/checks/api."""
 
 import clusters
 import qa
@@ -9,6 +9,7 @@ from rest_api.dashboard import Dashboard
 
 OLD, NEW = f"{qa.IQN}:restricted", f"{qa.IQN}:renamed"
 READER, WRITER = f"{qa.IQN}:reader", f"{qa.IQN}:writer"
+RENAMED_READER = f"{qa.IQN}:renamed-reader"
 DISK = "rbd/restricted"
 # No host logs in from this address.
 ELSEWHERE = "127.9.9.9"
@@ -33,30 +34,37 @@ def _only_the_writer_writes(cluster: clusters.Cluster, target: str, lun: int) ->
 
 
 def check_dashboard(cluster: clusters.Cluster, api: rest.Api, board: Dashboard) -> None:
-    def edit(name: str, lun: int) -> None:
+    def edit(name: str, lun: int, reader: str) -> None:
         _await_logouts(api, OLD)
         shown = board.ask("GET", f"api/iscsi/target/{OLD}")
         form = {key: shown[key] for key in ("target_controls", "acl_enabled", "auth", "portals", "disks", "clients", "groups")}
-        form["disks"][0]["lun"] = lun
+        form["disks"][0]["lun"], form["clients"][0]["client_iqn"] = lun, reader
         board.ask("PUT", f"api/iscsi/target/{OLD}", {"new_target_iqn": name, **form})
-        # Both edits have one task name, so the Dashboard may report the end of the earlier one.
-        qa.await_true("the edit has ended", lambda: not board.ask("GET", "api/task")["executing_tasks"], 120, pause=0.3)
 
     cluster.lus("target", "create", OLD)
     cluster.lus("lu", "create", DISK, "16M")
     for host, options in ((READER, ["--read-only"]), (WRITER, [])):
         cluster.lus("host", "add", OLD, host)
         cluster.lus("lun", "map", OLD, DISK, "--lun", "1", "--host", host, *options)
-    edit(OLD, 2)
-    _only_the_writer_writes(cluster, OLD, 2)
-    cluster.lus("target", "allow", OLD, ELSEWHERE)
-    edit(NEW, 2)
-    Host(cluster, WRITER).has_not(NEW, 2)
-    cluster.lus("target", "allow", NEW, "--off")
-    _only_the_writer_writes(cluster, NEW, 2)
+    before = cluster.lus_json("export")
+    for change in ((OLD, 2, READER), (NEW, 1, READER), (OLD, 1, RENAMED_READER)):
+        logged = len(api.log.read_text())
+        try:
+            edit(*change)
+        except qa.Failed as failure:
+            # The Dashboard turns the refusal into a server error without its reason.
+            qa.require("the read-only mode" in api.log.read_text()[logged:], str(failure))
+        else:
+            raise qa.Failed(f"the Dashboard's edit {change} of a restricted target succeeds")
+        qa.require(cluster.lus_json("export") == before, f"the refused edit {change} is half done")
+    _only_the_writer_writes(cluster, OLD, 1)
+    cluster.lus("lun", "map", OLD, DISK, "--host", READER, "--replace")
+    edit(NEW, 2, RENAMED_READER)
+    for host in (RENAMED_READER, WRITER):
+        Host(cluster, host).uses(NEW, 2)
     cluster.lus("target", "rm", NEW, REALLY)
     cluster.lus("lu", "rm", DISK, REALLY)
-    qa.say("the Dashboard changes a LUN and renames a target, and the restrictions stay")
+    qa.say("the Dashboard changes a LUN and renames a host and its target, but none of these while the target has a restriction")
 
 
 def check_full_pool(cluster: clusters.Cluster, api: rest.Api) -> None:

@@ -113,7 +113,7 @@ def check_discovery(cluster, tools):
 
 def check_made(cluster, tools):
     """Secrets that lus makes are shown once, and work."""
-    made = json.loads(cluster.lus("host", "auth", "set", TARGET, HOST, "--mutual", "-f", "json").stdout)
+    made = json.loads(cluster.lus("host", "auth", "set", TARGET, HOST, "--mutual", "--yes-i-really-mean-it", "-f", "json").stdout)
     qa.require(tools.gets_in(HOST, made["name"], made["secret"], made["mutual_name"], made["mutual_secret"]), "secrets that were made do not work")
     qa.require(not tools.gets_in(HOST, HOST, OF_HOST), "the secret before gets in")
     auth(cluster, "host", "auth", "rm", TARGET, HOST)

@@ -95,7 +95,7 @@ def check_sessions(node, by_ipv6, second):
 
 def check_rights(cluster, target, node, second):
     """A host that is no longer listed does not get in."""
-    cluster.lus("host", "rm", target.iqn, OTHER_INITIATOR)
+    cluster.lus("host", "rm", target.iqn, OTHER_INITIATOR, "--yes-i-really-mean-it")
     node.login()
     second.login(guest.AUTHENTICATION_FAILED)
     node.logout()

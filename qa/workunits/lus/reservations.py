@@ -3,7 +3,7 @@
 
 - A host registers for all target ports (ALL_TG_PT, APTPL) and reserves the disk. Its owner is killed. At the next owner the registration and the reservation are there, the
   other host's write conflicts, and the host's own is taken.
-- SANITIZE OVERWRITE is under way when the owner is killed. The next owner answers 03/31/03 to what touches blocks, until a SANITIZE has ended well.
+- SANITIZE OVERWRITE is under way when the owner is killed. The next owner answers 04/31/03 to what touches blocks, until a SANITIZE has ended well.
 
 The job kills lus.a in the first window, and lus.b in the second (qa/lib/disturb.py); they start again when a window ends. Environment: EXPECT, as there."""
 
@@ -25,7 +25,7 @@ WRITE_EXCLUSIVE_REGISTRANTS_ONLY = 5
 ALL_PORTS_AND_KEPT = 4 | 1
 OVERWRITE, BLOCK_ERASE, EXIT_FAILURE_MODE = 1, 2, 31
 CONFLICT = "status 18"
-SANITIZE_FAILED, SANITIZE_IN_PROGRESS = "03/31/03", "02/04/1b"
+SANITIZE_FAILED, SANITIZE_IN_PROGRESS = "04/31/03", "02/04/1b"
 INVALID_FIELD_IN_CDB = "05/24/00"
 MOVE_S = 60
 

@@ -26,6 +26,7 @@ mod gwcli;
 mod info;
 mod limit;
 mod mappings;
+mod removals;
 mod request;
 mod response;
 mod server;
@@ -98,9 +99,7 @@ impl ApiArgs {
         session.load_or_create_map().await?;
         // Almost every API request reads the CHAP secrets, so fail at startup if the secrets are unreadable.
         session.secrets().await?;
-        if let Err(error) = session.store().create_remembered().await {
-            print_stderr(format_args!("restrictions may not be remembered: {error}"));
-        }
+        session.create_remembered().await;
         let listen_error = |error: std::io::Error| {
             let errno = error.raw_os_error().map_or(lusd_ceph::Errno::EIO, lusd_ceph::Errno::from_raw);
             Failure::new(errno, format!("cannot listen on {}: {error}", self.listen))

@@ -47,7 +47,7 @@ name, so a line whose order suggests pairs, such as LU --host A LU --host B, is 
 
 Data goes to stdout (use -f json in scripts) and messages go to stderr. A failed command prints \
 `Error ENOENT: ...` and exits with that error number. Commands that create or set something \
-are idempotent; with --fail-if-exists, creating a disk, snapshot or target that exists fails with EEXIST. Repeating an rm or unmap fails with ENOENT unless --if-exists is given.";
+are idempotent, but creating a snapshot that exists, or a disk that has data, fails with EEXIST unless --if-not-exists is given. Repeating an rm or unmap fails with ENOENT unless --if-exists is given.";
 
 /// Manage LUS, the Logical Unit Server for Ceph
 #[derive(Debug, Parser)]

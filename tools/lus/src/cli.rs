@@ -3,7 +3,7 @@
 pub(crate) mod confirm;
 pub(crate) mod container;
 pub(crate) mod error;
-pub(crate) mod fail_if_exists;
+pub(crate) mod existing;
 pub(crate) mod if_exists;
 pub(crate) mod limits;
 pub(crate) mod options;

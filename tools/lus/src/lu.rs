@@ -46,6 +46,7 @@ mod snap;
 mod step;
 pub(crate) mod takeover;
 mod trash;
+mod writers;
 mod zeroes;
 
 pub(crate) use former::{default_wwn_of, wwn_of};
@@ -60,7 +61,7 @@ use clap::Subcommand;
 use lus_map::{DaemonId, LuName, change};
 
 use crate::cli::error::{Kind, Result};
-use crate::cli::fail_if_exists::FailIfExists;
+use crate::cli::existing::{FailIfExists, IfExists};
 use crate::cli::limits::LimitArgs;
 use crate::cli::options::{Really, Switch, daemon_id};
 use crate::cli::output::Reply;
@@ -78,7 +79,7 @@ const CREATE_EXAMPLES: &str = "Examples:\
  \n\nram:NAME and null:NAME create disks without an RBD image, for tests and benchmarks. A ram disk keeps its \
  data in the memory of the daemon that serves it. The data is lost when that daemon stops or the disk moves to \
  another daemon. A null disk discards all writes.\
- \n\nTo add an existing image, use `lus lu add`.";
+ \n\nThe command can be repeated while the disk has no data. To add an existing image, use `lus lu add`.";
 
 const ADD_EXAMPLES: &str = "Examples:\
  \n    lus lu add rbd/web1\
@@ -106,8 +107,8 @@ const ACCESS_EXAMPLES: &str = "Examples:\
  \n    lus lu access rbd/golden read-only\
  \n    lus lu access rbd/golden read-write\
  \n\nNVMe hosts see the new mode at once. iSCSI hosts get a unit attention (MODE PARAMETERS CHANGED) and need a rescan. \
- Writes to a read-only disk fail with DATA PROTECT, or Namespace is Write Protected. Writes that are already in flight may still \
- complete.";
+ Writes to a read-only disk fail with DATA PROTECT, or Namespace is Write Protected. The command waits for the writes that \
+ are already in flight.";
 
 const LIMIT_EXAMPLES: &str = "Examples:\
  \n    lus lu limit rbd/web1 --iops 1000 --bandwidth 100M\
@@ -167,26 +168,25 @@ const MIGRATE_EXAMPLES: &str = "Examples:\
  until the copy is complete.";
 
 const RENAME_EXAMPLES: &str = "Examples:\
- \n    lus lu rename rbd/web1 rbd/shop1 --forget\
- \n    lus lu rename rbd/web1 rbd/shop1              the old name keeps working\
- \n\nHosts are not affected, because they identify the disk by its WWN and serial number. Without --forget, commands \
- other than `lus lu rm` and `lus lu trash` still accept the old name, so a script that uses it acts on the renamed disk.";
+ \n    lus lu rename rbd/web1 rbd/shop1\
+ \n\nHosts are not affected, because they identify the disk by its WWN and serial number. Without --forget, the old \
+ name still shows the disk and ends access to it. Other commands fail with ENOENT under that name.";
 
 const FORGET_NAMES_EXAMPLES: &str = "Examples:\
  \n    lus lu forget-names rbd/shop1\
- \n\nA disk that was renamed or migrated still answers to its former names, which `lus lu info` shows. Run this \
- command when your scripts and specs have the current name, and before you use a former name for something else.";
+ \n\nThe former names of a disk that was renamed or migrated still show it, and end access to it. `lus lu info` lists \
+ them. Run this command before a spec uses a former name for a new disk.";
 
 const TRASH_EXAMPLES: &str = "Examples:\
  \n    lus lu trash rbd/web1\
  \n    lus lu restore rbd/web1\
  \n\n`lus lu trash` moves the disk's image to the RBD trash. `lus lu restore` brings the disk back with the same \
- WWN, serial number and reservations; you then have to map it to a LUN again. To delete a trashed image \
+ WWN, serial number, reservations and mappings. A mirrored disk is refused, because its copy would be deleted. To delete a trashed image \
  permanently, use `lus lu rm` or `rbd trash purge`.";
 
 const CLONE_EXAMPLES: &str = "Examples:\
  \n    lus lu clone rbd/web1@monday rbd/web2\
- \n    lus lu clone rbd/web1 rbd/web2 --fail-if-exists      clone the current contents\
+ \n    lus lu clone rbd/web1 rbd/web2      clone the current contents\
  \n    lus lu clone rbd/gold@v1 rbd/vm1 --object-size 1M\
  \n\nThe clone is a separate disk with its own WWN and serial number. It inherits the source's block size, \
  vendor, product and zero detection. A clone in the same pool as its source also inherits the data pool. \
@@ -274,7 +274,7 @@ pub(crate) enum LuCommand {
         #[command(flatten)]
         shape: shape::Shape,
         #[command(flatten)]
-        if_exists: FailIfExists,
+        if_exists: IfExists,
     },
     /// Add an existing RBD image as a logical unit
     #[command(after_long_help = ADD_EXAMPLES)]
@@ -466,7 +466,7 @@ pub(crate) enum LuCommand {
         #[arg(long, value_name = "SIZE", value_parser = shape::object_size)]
         object_size: Option<Size>,
         #[command(flatten)]
-        if_exists: FailIfExists,
+        if_exists: IfExists,
     },
     /// Make a clone independent of its parent
     #[command(after_long_help = FLATTEN_EXAMPLES)]
@@ -521,6 +521,9 @@ pub(crate) enum LuCommand {
         /// Logical unit to restore
         #[arg(value_name = "LU")]
         lu: LuName,
+        /// Do not bring back the mappings that the trash has removed
+        #[arg(long)]
+        unmapped: bool,
     },
     /// Remove a logical unit and its image
     #[command(after_long_help = RM_EXAMPLES)]
@@ -574,7 +577,8 @@ impl LuCommand {
     async fn execute(&self, session: &Session) -> Result<Reply> {
         match self {
             Self::Create { lu, size, identity, shape, if_exists } => {
-                if_exists.check(create::create(session, lu, *size, identity, shape).await?)
+                let reply = create::create(session, lu, *size, identity, shape).await?;
+                if_exists.check(reply, create::is_empty(session, lu)).await
             }
             Self::Add { lu, identity, if_exists } => {
                 if_exists.check(create::add(session, lu, identity).await?)
@@ -609,16 +613,14 @@ impl LuCommand {
             Self::Schedule(command) => command.run(session).await,
             Self::Op(command) => command.run(session).await,
             Self::Clone { source, new, data_pool, object_size, if_exists } => {
-                let cloned =
-                    clone::clone(session, source, new, data_pool.as_deref(), *object_size, *if_exists);
-                if_exists.check(cloned.await?)
+                clone::clone(session, source, new, data_pool.as_deref(), *object_size, *if_exists).await
             }
             Self::Flatten { lu, really } => flatten::flatten(session, lu, really.yes).await,
             Self::Resync { lu, really } => resync::resync(session, lu, really.yes).await,
             Self::Rename { lu, new, forget } => rename::rename(session, lu, new, *forget).await,
             Self::ForgetNames { lu } => rename::forget_names(session, lu).await,
             Self::Trash { lu, really } => trash::trash(session, lu, really.yes).await,
-            Self::Restore { lu } => trash::restore(session, lu).await,
+            Self::Restore { lu, unmapped } => trash::restore(session, lu, *unmapped).await,
             Self::Rm { lu, keep_image, really } => rm::remove(session, lu, *keep_image, really.yes).await,
         }
     }

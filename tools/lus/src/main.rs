@@ -41,6 +41,7 @@ use crate::cli::options::Global;
 use crate::cli::output::{self, Reply};
 use crate::cli::{if_exists, redact, several, spelling, terminal, timeout, usage};
 use crate::cluster::session::Session;
+use crate::config::map::MapCommand;
 use crate::config::spec;
 use crate::daemons::init;
 
@@ -168,12 +169,12 @@ async fn with_session(global: &Global, mut given: Option<&mut Command>) -> Resul
         None => Ok(()),
     };
     let command = given.as_deref();
-    if global.require_ack
-        && let Err(failure) = impact::check_revocable(&session, command).await
-    {
+    if let Err(failure) = impact::check_revocable(&session, command).await {
         session.close().await;
         return Err(failure);
     }
+    let is_restore = matches!(command, Some(Command::Map(MapCommand::Restore(_)))) && !global.require_ack;
+    let was_lost = is_restore && !session.map().await.is_ok_and(|map| map.daemons().next().is_some());
     let connected = ConnectedHosts::before(&session, command).await;
     let mut reply = match named {
         Ok(()) => execute(&session, command, global.format).await,
@@ -181,7 +182,7 @@ async fn with_session(global: &Global, mut given: Option<&mut Command>) -> Resul
     };
     // With `--if-exists`, an absent object counts as removed.
     let has_ended = reply.as_ref().err().is_none_or(|failure| failure.kind == Kind::Absent);
-    if has_ended && global.require_ack {
+    if has_ended && global.require_ack && session.unconfirmed_warning().is_none() {
         if let Err(failure) = session.confirm_everything().await {
             reply = with_failure(reply, failure);
         }
@@ -191,13 +192,16 @@ async fn with_session(global: &Global, mut given: Option<&mut Command>) -> Resul
     if let Some(connected) = connected {
         reply = connected.report(&session, reply).await;
     }
-    if let Some(warning) = session.unconfirmed_warning() {
-        reply = match has_ended && global.require_ack {
-            true => with_failure(
-                reply,
-                Failure::new(Errno::EAGAIN, warning + "; to ask again: lus status --require-ack"),
-            ),
-            false => reply.inspect_err(|_| output::print_stderr(&warning)).map(|reply| reply.note(warning)),
+    if let Some(failure) = session.unconfirmed_failure() {
+        // The restore of a lost map, or of another site's, precedes the start of the daemons that it lists.
+        let is_recovery =
+            was_lost || (is_restore && session.map().await.is_ok_and(|map| !map.meta().is_enabled()));
+        reply = match has_ended && !is_recovery {
+            true => with_failure(reply, failure),
+            false => {
+                let warning = failure.message;
+                reply.inspect_err(|_| output::print_stderr(&warning)).map(|reply| reply.note(warning))
+            }
         };
     }
     session.close().await;

@@ -2,7 +2,6 @@
 
 use prost::Message;
 
-use super::pairs::{PAIRS_BYTES_MAX, PAIRS_MAX, Pair};
 use super::{REMEMBERED_BYTES_MAX, REMEMBERED_MAX, REMEMBERED_OBJECT, Remembered, Removal};
 use crate::access::{Disk, Entry, Rules};
 use crate::map::wire::{Corrupt, bounded, encode_limits, limits, message, name, networks, pb, texts, uuid};
@@ -17,12 +16,7 @@ impl Remembered {
     /// Serializes the entries. The store keeps the version.
     pub fn encode(&self) -> Vec<u8> {
         let removals = self.iter().map(|(entry, removal)| encode(entry, removal)).collect();
-        let mut stored = pb::Remembered { min_writer: BASE_WRITER, removals, pairs: Vec::new() };
-        // The pairs only lead to warnings, so they take no space from the entries.
-        if stored.encoded_len() + PAIRS_BYTES_MAX <= REMEMBERED_BYTES_MAX {
-            stored.pairs = self.pairs.iter().map(encode_pair).collect();
-        }
-        stored.encode_to_vec()
+        pb::Remembered { min_writer: BASE_WRITER, removals }.encode_to_vec()
     }
 
     /// Decodes stored entries.
@@ -37,10 +31,11 @@ impl Remembered {
             if stored.min_writer > WRITER {
                 return Err("it needs a newer version of LUS".to_owned());
             }
-            bounded("pairs", stored.pairs.len(), PAIRS_MAX)?;
             let entries = stored.removals.into_iter().map(decode).collect::<Result<_, _>>()?;
-            let pairs = stored.pairs.iter().map(decode_pair).collect::<Result<_, _>>()?;
-            Ok(Self { version, entries, pairs })
+            let mut all = Self { version, entries };
+            // Versions up to 1.0.0-rc.1 also stored entries without restrictions.
+            all.entries.retain(|_, removal| !removal.rules.is_empty());
+            Ok(all)
         };
         decoded().map_err(|why| Corrupt::Undecodable { key: REMEMBERED_OBJECT.to_owned(), why })
     }
@@ -71,8 +66,6 @@ fn encode(entry: &Entry, removal: &Removal) -> pb::Removal {
         limits: encode_limits(*limits),
         read_only: *read_only,
         register_by_name: *register_by_name,
-        superseded: removal.is_superseded,
-        rename_us: removal.possible_rename.map_or(0, |when| when.0),
     }
 }
 
@@ -98,37 +91,5 @@ fn decode(stored: pb::Removal) -> Result<(Entry, Removal), String> {
         read_only: stored.read_only,
         register_by_name: stored.register_by_name,
     };
-    Ok((
-        entry,
-        Removal {
-            rules,
-            when: Timestamp(stored.when_us),
-            version: stored.version,
-            is_superseded: stored.superseded,
-            possible_rename: (stored.rename_us != 0).then_some(Timestamp(stored.rename_us)),
-        },
-    ))
-}
-
-fn encode_pair(([old, new], when): (&Pair, &Timestamp)) -> pb::HostPair {
-    let text = |name: Option<&Iqn>| name.map(Iqn::to_string).unwrap_or_default();
-    pb::HostPair {
-        old_target: text(old.target()),
-        old_initiator: text(old.host()),
-        new_target: text(new.target()),
-        new_initiator: text(new.host()),
-        when_us: when.0,
-    }
-}
-
-fn decode_pair(stored: &pb::HostPair) -> Result<(Pair, Timestamp), String> {
-    let entry = |target: &str, host: &str| -> Result<Entry, String> {
-        Ok(if host.is_empty() {
-            Entry::Target(name(target)?)
-        } else {
-            Entry::Host(name(target)?, name(host)?)
-        })
-    };
-    let old = entry(&stored.old_target, &stored.old_initiator)?;
-    Ok(([old, entry(&stored.new_target, &stored.new_initiator)?], Timestamp(stored.when_us)))
+    Ok((entry, Removal { rules, when: Timestamp(stored.when_us), version: stored.version }))
 }

@@ -1,7 +1,6 @@
 //! Removes a site, and adds its hosts and disks again without restrictions.
 
 use super::*;
-use crate::access::remembered::UNMAPPED_WRITES;
 use crate::{Limits, LimitsUpdate};
 
 /// Changes a map as the REST API does.
@@ -30,7 +29,7 @@ impl Client {
         let map = then(&self.map, |_, _| Ok(kept.change.clone()));
         assert_eq!(map.check(), Ok(()));
         let after = Access::new(&map, Some(&secrets));
-        if ended(&before, &after, &self.remembered).iter().any(|end| !end.is_covered && !end.is_waived) {
+        if ended(&before, &after, &self.remembered).iter().any(|end| !end.is_covered) {
             return false;
         }
         self.remembered.add_removals(&before, &after, START);
@@ -87,7 +86,7 @@ proptest! {
     #![proptest_config(seeded(256))]
 
     #[test]
-    fn rebuilt_site_allows_the_same_requests(site in sites(), [renames, new_ids, hosts_first, at_once, has_keys] in any::<[bool; 5]>()) {
+    fn rebuilt_site_allows_the_same_requests(site in sites(), [new_ids, hosts_first, at_once, has_keys] in any::<[bool; 4]>()) {
         let mut site = Site { open: false, key: site.key.filter(|_| has_keys), ..site };
         for host in site.hosts.iter_mut().flatten().filter(|_| !has_keys) {
             (host.key, host.tls_key) = (None, None);
@@ -101,7 +100,7 @@ proptest! {
             assert!(client.send(|map, origin| change::lu::remove(map, origin, &disk_name(disk).parse().unwrap(), true)));
             assert!(client.send(|map, origin| add_disk(map, origin, disk, lu_id(disk + 10))));
         }
-        let new: Iqn = if renames { "nqn.renamed".parse().unwrap() } else { target() };
+        let new = target();
         assert!(client.send(|map, origin| change::target::create(map, origin, &new, false)));
         assert!(hosts.iter().filter(|_| hosts_first).all(|host| client.add_host(&new, *host)));
         assert!((0..DISKS).filter(|it| site.shared[*it].is_some()).all(|disk| client.attach(&new, None, disk)));
@@ -121,128 +120,17 @@ fn with_host(host: HostEntry) -> Client {
 }
 
 #[test]
-fn host_that_uses_the_successor_is_refused_instead_of_being_restricted_there() {
-    let mut client = with_host(HostEntry { rule: 1, own: [Some(true), None], ..HostEntry::default() });
-    let other: Iqn = "nqn.other".parse().unwrap();
+fn target_with_another_name_inherits_nothing_and_the_old_name_keeps_its_rules() {
+    let host = HostEntry { rule: 2, own: [Some(false), None], ..HostEntry::default() };
+    let mut client = Client::new(Site { rule: 1, hosts: [Some(host), None], ..Site::default() }.build());
     client.remove_target();
-    assert!(client.send(|map, origin| change::target::create(map, origin, &other, false)));
-    assert!(client.add_host(&other, 0) && client.attach(&other, Some(0), 1));
-    assert!(!client.attach(&other, Some(0), 0));
-    assert!(client.add_host(&other, 1) && client.attach(&other, Some(1), 0), "another host is not concerned");
-}
-
-/// Adds a target that already serves host 1, so that it succeeds no other, and that lists host 0.
-fn add_busy_target(client: &mut Client) -> Iqn {
-    let other: Iqn = "nqn.other".parse().unwrap();
-    assert!(client.send(|map, origin| change::target::create(map, origin, &other, false)));
-    assert!(client.add_host(&other, 1) && client.attach(&other, Some(1), 1) && client.add_host(&other, 0));
-    other
-}
-
-#[test]
-fn move_of_a_disk_to_another_target_needs_a_confirmation_unless_that_has_its_own_rule() {
-    // The host's address rule, whether it may write, and the address rule of the other target.
-    for (rule, writes, other_rule, passes) in [
-        (1, true, 0, false),
-        (0, false, 0, false),
-        (1, false, 2, false),
-        (2, true, 1, true),
-        (0, true, 0, true),
-    ] {
-        let mut client = with_host(HostEntry { rule, own: [Some(writes), None], ..HostEntry::default() });
-        let other = add_busy_target(&mut client);
-        assert!(client.send(|map, origin| change::allow::target(map, origin, &other, &networks(other_rule))));
-        client.remove_host(0);
-        assert_eq!(client.attach(&other, Some(0), 0), passes, "{rule} {writes} {other_rule}");
-        assert!(client.map.hosts(&other).all(|host| host.allow.is_empty()));
-    }
-}
-
-#[test]
-fn idle_target_succeeds_a_removed_one_only_if_clock_skew_can_explain_its_age() {
-    for (age_seconds, succeeds) in [(60, true), (86_400, false)] {
-        let host = HostEntry { own: [Some(true), None], ..HostEntry::default() };
-        let mut client = Client::new(Site { rule: 1, hosts: [Some(host), None], ..Site::default() }.build());
-        let idle: Iqn = "nqn.idle".parse().unwrap();
-        assert!(client.send(|map, origin| change::target::create(map, origin, &idle, false)));
-        let without = then(&client.map, |map, origin| change::target::remove(map, origin, &target(), true));
-        let when = crate::Timestamp(START.0 + age_seconds * 1_000_000);
-        client.remembered.add_removals(&Access::new(&client.map, None), &Access::new(&without, None), when);
-        client.map = without;
-        assert!(client.add_host(&idle, 0));
-        assert_eq!(client.attach(&idle, Some(0), 0), succeeds);
-        assert_eq!(client.map.target(&idle).unwrap().allow, networks(usize::from(succeeds)));
-    }
-}
-
-#[test]
-fn first_disk_of_a_target_needs_a_confirmation_only_if_a_client_has_just_removed_a_restricted_one() {
-    // The seconds between the API's removal and the creation, the old and the new address rule, and the old target's host.
-    for (seconds, rule, own_rule, host, passes) in [
-        (Some(9), 1, 0, 0, false),
-        (Some(9), 1, 0, 1, true),
-        (Some(9), 1, 2, 0, true),
-        (Some(9), 0, 0, 0, true),
-        (Some(900), 1, 0, 0, true),
-        (None, 1, 0, 0, true),
-    ] {
-        let mut client = Client::new(Site { rule, ..Site::default() }.build());
-        assert!(client.add_host(&target(), host));
-        let (with, new): (_, Iqn) = (client.map.clone(), "nqn.renamed".parse().unwrap());
-        client.remove_target();
-        if let Some(when) = seconds.map(|seconds| crate::Timestamp(START.0 + seconds * 1_000_000)) {
-            client.remembered.add_possible_renames(
-                &Access::new(&with, None),
-                &Access::new(&client.map, None),
-                when,
-            );
-        }
-        assert!(client.send(|map, origin| change::target::create(map, origin, &new, false)));
-        assert!(client.send(|map, origin| change::allow::target(map, origin, &new, &networks(own_rule))));
-        assert!(client.add_host(&new, 0));
-        assert_eq!(client.attach(&new, Some(0), 0), passes, "{seconds:?} {rule} {own_rule} {host}");
-        assert_eq!(client.map.target(&new).unwrap().allow, networks(own_rule));
-    }
-}
-
-#[test]
-fn second_way_to_a_disk_needs_no_confirmation() {
-    let mut client = with_host(HostEntry { rule: 1, own: [Some(false), None], ..HostEntry::default() });
-    let other = add_busy_target(&mut client);
-    assert!(client.attach(&other, Some(0), 0));
-}
-
-#[test]
-fn host_keeps_its_need_for_a_key_when_its_disk_moves_to_another_target() {
-    let mut client = with_host(HostEntry { own: [Some(true), None], ..HostEntry::default() });
-    client.secrets = client.secrets.set(&Subject::Host(target(), host_name(0)), chap(1)).unwrap();
-    let other = add_busy_target(&mut client);
-    client.remove_host(0);
-    assert!(client.attach(&other, Some(0), 0));
-    assert!(client.secrets.chap(&Subject::Host(other, host_name(0))).is_some());
-}
-
-#[test]
-fn new_host_is_not_asked_about_a_removed_target_whose_hosts_are_unknown() {
-    let mut client =
-        Client::new(Site { open: true, rule: 1, shared: [Some(true), None], ..Site::default() }.build());
-    let other = add_busy_target(&mut client);
-    assert!(client.attach(&other, None, 0));
-    client.remove_target();
-    assert!(client.add_host(&other, 2));
-    assert!(client.map.hosts(&other).all(|host| host.allow.is_empty()));
-}
-
-#[test]
-fn rule_of_an_open_target_follows_its_disk_to_a_successor() {
-    for open in [false, true] {
-        let mut client =
-            Client::new(Site { open: true, rule: 1, shared: [Some(true), None], ..Site::default() }.build());
-        let other: Iqn = "nqn.other".parse().unwrap();
-        client.remove_target();
-        assert!(client.send(|map, origin| change::target::create(map, origin, &other, open)));
-        assert!(client.attach(&other, None, 0) && client.add_host(&other, 0));
-        assert_eq!(client.map.target(&other).unwrap().allow, networks(1));
+    for (name, is_restricted) in [("nqn.other".parse().unwrap(), false), (target(), true)] {
+        assert!(client.send(|map, origin| change::target::create(map, origin, &name, false)));
+        assert!(client.add_host(&name, 0) && client.attach(&name, Some(0), 0));
+        let map = &client.map;
+        let has_rule = [&map.target(&name).unwrap().allow, &map.host(&name, &host_name(0)).unwrap().allow]
+            .map(|it| !it.is_empty());
+        assert_eq!((has_rule, map.luns(&name).all(|it| it.read_only)), ([is_restricted; 2], is_restricted));
     }
 }
 
@@ -250,26 +138,17 @@ fn rule_of_an_open_target_follows_its_disk_to_a_successor() {
 fn read_only_host_cannot_write_through_a_mapping_for_all_hosts_or_an_open_target() {
     for open in [false, true] {
         let mut client = with_host(HostEntry { own: [Some(false), None], ..HostEntry::default() });
-        let other: Iqn = "nqn.other".parse().unwrap();
         client.remove_target();
-        assert!(client.send(|map, origin| change::target::create(map, origin, &other, open)));
-        assert!(!(client.attach(&other, None, 0) && client.add_host(&other, 0)));
+        assert!(client.send(|map, origin| change::target::create(map, origin, &target(), open)));
+        assert!(!(client.attach(&target(), None, 0) && client.add_host(&target(), 0)));
     }
 }
 
 #[test]
-fn read_only_host_cannot_write_after_its_target_was_renamed_and_shared_the_disk() {
-    let entry = |writes| Some(HostEntry { rule: 1, own: [Some(writes), None], ..HostEntry::default() });
-    let mut client = Client::new(Site { hosts: [entry(false), entry(true)], ..Site::default() }.build());
-    let mut old = target();
-    for name in ["nqn.second", "nqn.third"] {
-        let new: Iqn = name.parse().unwrap();
-        assert!(client.send(|map, origin| change::target::remove(map, origin, &old, true)));
-        assert!(client.send(|map, origin| change::target::create(map, origin, &new, false)));
-        assert!(client.attach(&new, None, 0) && client.add_host(&new, 1));
-        assert!(!client.add_host(&new, 0), "{name}");
-        old = new;
-    }
+fn target_cannot_return_open_while_a_former_host_has_an_address_rule() {
+    let mut client = with_host(HostEntry { rule: 1, ..HostEntry::default() });
+    client.remove_target();
+    assert!(!client.send(|map, origin| change::target::create(map, origin, &target(), true)));
 }
 
 #[test]
@@ -297,23 +176,6 @@ fn limits_and_portals_return() {
     client.remove_host(0);
     assert!(client.add_host(&target(), 0));
     assert_eq!(client.map.host(&target(), &host), Some(&entry));
-}
-
-#[test]
-fn limits_follow_a_host_to_a_successor_in_which_it_has_disks() {
-    let (other, host): (Iqn, _) = ("nqn.other".parse().unwrap(), host_name(0));
-    let old = LimitsUpdate { iops: Some(Some(100)), write_iops: Some(Some(80)), ..LimitsUpdate::default() };
-    let own = LimitsUpdate { iops: Some(Some(500)), write_iops: Some(Some(50)), ..LimitsUpdate::default() };
-    for (own, wanted) in [(LimitsUpdate::NONE, "100 IOPS, write 80 IOPS"), (own, "100 IOPS, write 50 IOPS")] {
-        let mut client = with_host(HostEntry { own: [Some(true), None], ..HostEntry::default() });
-        assert!(client.send(|map, origin| change::host::limit(map, origin, &target(), &host, &old)));
-        assert!(client.send(|map, origin| change::target::create(map, origin, &other, false)));
-        assert!(client.add_host(&other, 0) && client.attach(&other, Some(0), 1));
-        client.map = then(&client.map, |map, origin| change::host::limit(map, origin, &other, &host, &own));
-        client.remove_target();
-        assert!(client.attach(&other, Some(0), 0));
-        assert_eq!(client.map.host(&other, &host).unwrap().limits.to_string(), wanted);
-    }
 }
 
 #[test]
@@ -356,13 +218,27 @@ fn late_cleanup_of_a_return_keeps_the_next_removal() {
 }
 
 #[test]
-fn writable_mappings_expire_and_restrictions_stay() {
+fn only_entries_with_restrictions_are_remembered() {
     let mut client = with_host(HostEntry { rule: 1, own: [Some(true), Some(false)], ..HostEntry::default() });
-    client.remove_host(0);
-    assert_eq!(client.remembered.iter().count(), 3);
-    client.remembered.version += UNMAPPED_WRITES;
-    assert!(client.add_host(&target(), 1));
-    assert_eq!(Vec::from_iter(client.remembered.iter().map(|(_, it)| it.rules.is_empty())), [false; 2]);
+    let (before, after) = (Access::new(&client.map, None), first());
+    client.remembered.add_removals(&before, &Access::new(&after, None), START);
+    assert_eq!(client.remembered.iter().count(), 2);
+}
+
+#[test]
+fn entries_of_1_0_0_rc_1_open_without_its_guesses() {
+    let raw = [
+        &b"\x08\x01"[..],
+        // A target with a need for a key, `superseded` and `rename_us`.
+        b"\x12\x0d\x0a\x05nqn.s\x48\x01\x60\x01\x68\x07",
+        // A host without restrictions.
+        b"\x12\x0e\x0a\x05nqn.s\x12\x05nqn.h",
+        // A pair of hosts.
+        b"\x1a\x0e\x0a\x05nqn.s\x1a\x05nqn.t",
+    ];
+    let remembered = Remembered::decode(1, &raw.concat()).unwrap();
+    let entries = Vec::from_iter(remembered.iter().map(|(entry, it)| (entry.clone(), it.rules.key)));
+    assert_eq!(entries, [(Entry::Target(target()), true)]);
 }
 
 fn full_list() -> Remembered {
@@ -371,23 +247,8 @@ fn full_list() -> Remembered {
     use crate::map::wire::pb;
     let removal =
         |version| pb::Removal { target: format!("nqn.t{version}"), version, key: true, ..Default::default() };
-    let full = pb::Remembered {
-        min_writer: 1,
-        removals: (0..REMEMBERED_MAX as u64).map(removal).collect(),
-        pairs: Vec::new(),
-    };
+    let full = pb::Remembered { min_writer: 1, removals: (0..REMEMBERED_MAX as u64).map(removal).collect() };
     Remembered::decode(REMEMBERED_MAX as u64, &full.encode_to_vec()).unwrap()
-}
-
-#[test]
-fn rule_follows_a_renamed_target_when_the_list_is_full() {
-    let mut client = with_host(HostEntry { rule: 1, own: [Some(true), None], ..HostEntry::default() });
-    client.remembered = full_list();
-    let new: Iqn = "nqn.renamed".parse().unwrap();
-    assert!(client.send(|map, origin| change::target::remove(map, origin, &target(), true)));
-    assert!(client.send(|map, origin| change::target::create(map, origin, &new, false)));
-    assert!(client.add_host(&new, 0) && client.attach(&new, Some(0), 0));
-    assert_eq!(client.map.host(&new, &host_name(0)).unwrap().allow, networks(1));
 }
 
 #[test]

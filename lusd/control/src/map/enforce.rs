@@ -36,8 +36,8 @@ pub(super) async fn drain(service: &TaskService, lus: &BTreeSet<LuId>) {
     }
 }
 
-/// Lists the operations on blocks of `lus`, once all shards answer. A whole copy or erase has no range and is left out,
-/// because it can run for a long time. Its running writes are listed.
+/// Lists the operations on blocks of `lus`, once all shards answer. An erase is listed until it ends. A whole copy has no
+/// range and is left out, but its running writes are listed.
 async fn in_flight(block: &BlockService, lus: &BTreeSet<LuId>) -> Vec<InFlight> {
     loop {
         let (mut operations, unresponsive) = block.broadcast.in_flight(SHARD_TIMEOUT).await;

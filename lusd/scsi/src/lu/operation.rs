@@ -35,8 +35,9 @@ impl Operation {
             Operation::None => None,
             Operation::Sanitizing(done) => Some(code(SenseKey::NotReady, 0x04, 0x1b).with_progress(done)),
             Operation::Formatting(done) => Some(code(SenseKey::NotReady, 0x04, 0x04).with_progress(done)),
-            Operation::SanitizeFailed { .. } => Some(code(SenseKey::MediumError, 0x31, 0x03)),
-            Operation::FormatFailed => Some(code(SenseKey::MediumError, 0x31, 0x01)),
+            // SBC has MEDIUM ERROR for both, which Linux would repeat without end.
+            Operation::SanitizeFailed { .. } => Some(code(SenseKey::HardwareError, 0x31, 0x03)),
+            Operation::FormatFailed => Some(code(SenseKey::HardwareError, 0x31, 0x01)),
         }
     }
 

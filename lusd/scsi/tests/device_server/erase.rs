@@ -141,12 +141,22 @@ fn during_sanitize_or_format_all_but_informational_commands_get_not_ready_with_p
     }
 }
 
+/// `scsi_check_sense` of Linux repeats every MEDIUM ERROR except for these three codes.
 #[test]
-fn after_a_failed_sanitize_or_format_reads_get_medium_error_but_a_new_sanitize_is_accepted() {
+fn linux_does_not_repeat_a_failed_read_write_or_erase() {
+    let erases = [Operation::SanitizeFailed { may_exit: true }, Operation::FormatFailed];
+    let erases = erases.map(|failed| failed.check().unwrap().code);
+    for code in [Fault::UnrecoveredRead.code(), Fault::Write.code()].into_iter().chain(erases) {
+        assert!(matches!((code.key as u8, code.asc), (3, 0x11 | 0x13 | 0x14) | (4, _)), "{code}");
+    }
+}
+
+#[test]
+fn after_a_failed_sanitize_or_format_reads_fail_but_a_new_sanitize_is_accepted() {
     let fixture = Fixture::new();
     let read = cdb10(0x28, 0, 0, 1);
     let code = |cdb: &[u8]| fixture.error(cdb).code;
-    let (sanitize_failed, format_failed) = ((3, 0x31, 3), (3, 0x31, 1));
+    let (sanitize_failed, format_failed) = ((4, 0x31, 3), (4, 0x31, 1));
     let sense_code = |cdb: &[u8]| (code(cdb).key as u8, code(cdb).asc, code(cdb).ascq);
     let (erase, format) = (sanitize(BLOCK_ERASE, 0), [4, 0, 0, 0, 0, 0]);
     for may_exit in [false, true] {
@@ -154,7 +164,7 @@ fn after_a_failed_sanitize_or_format_reads_get_medium_error_but_a_new_sanitize_i
         assert_eq!(sense_code(&read), sanitize_failed);
         assert_eq!(sense_code(&[0; 6]), sanitize_failed, "TEST UNIT READY");
         assert_eq!(sense_code(&format), sanitize_failed);
-        assert_eq!(request_sense(&fixture), (3, 0x31, 3, [0; 3]));
+        assert_eq!(request_sense(&fixture), (4, 0x31, 3, [0; 3]));
         fixture.lu.admit(&fixture.op(&erase).0).unwrap();
         if may_exit {
             let exit = erasure(EraseKind::ExitFailureMode, false, None);

@@ -38,6 +38,11 @@ impl Sessions {
         *lock(&self.secrets) = Some(Arc::new(secrets));
     }
 
+    /// Those secrets, once the daemon has read them.
+    pub fn secrets(&self) -> Option<Arc<Secrets>> {
+        lock(&self.secrets).clone()
+    }
+
     /// The version of those secrets.
     pub fn secrets_version(&self) -> u64 {
         lock(&self.secrets).as_ref().map_or(0, |secrets| secrets.version())

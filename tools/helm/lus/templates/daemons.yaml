@@ -27,6 +27,8 @@ spec:
           image: {{ quote .Values.image }}
           imagePullPolicy: {{ .Values.imagePullPolicy }}
           args:
+            # The readiness probe and Prometheus use this address.
+            - --lus-metrics-address=$(NODE_IP)
             {{- if not (hasKey .Values.options "lus_peer_address") }}
             # Towards monitors on the pod network, a node may use an address that the other nodes cannot reach.
             - --lus-peer-address=$(NODE_IP)

@@ -10,6 +10,9 @@
 {{- if hasKey .Values.options "lus_metrics_port" }}
   {{- fail "set ports.metrics instead of options.lus_metrics_port" }}
 {{- end }}
+{{- if hasKey .Values.options "lus_metrics_address" }}
+  {{- fail "remove options.lus_metrics_address: the readiness probe needs the metrics at the node's address" }}
+{{- end }}
 {{- range list "id" "name" "key" "keyfile" "keyring" "mon_host" }}
   {{- if hasKey $.Values.options . }}
     {{- fail (printf "remove options.%s: the users and the monitors come from Rook" .) }}

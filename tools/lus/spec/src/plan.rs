@@ -104,6 +104,7 @@ pub fn plan(
     planner.plan.changes.extend(switches.into_iter().chain(additions).chain(writable));
     planner.disk_groups(spec)?;
     planner.remove_disks();
+    planner.plan.steps().try_for_each(|step| disks.check_step(map, &step.op))?;
     Ok(planner.plan)
 }
 

@@ -240,6 +240,12 @@ fn spec_with_a_disks_former_name_still_refers_to_the_renamed_disk() {
     assert_eq!(differences(&map, "disks: [a/old, a/new]", false).len(), 1);
     let other = spec.replace(STORE, "iqn.other");
     assert!(apply(&map, &other, false).unwrap_err().to_string().contains("lus lu forget-names a/new"));
+    let with = |key: &str| apply(&map, &format!("disks: {{name: a/old, {key}}}"), false);
+    for key in ["limits: {iops: 50}", "detect_zeroes: true"] {
+        assert!(with(key).unwrap_err().to_string().contains("former name of a/new"), "{key}");
+    }
+    let protected = with("read_only: true").unwrap();
+    assert!(apply(&protected, "disks: {name: a/old, read_only: false}", false).is_err());
     assert!(apply(&map, &other.replacen("a/old", &format!("{{name: a/old, id: {lu}}}"), 1), false).is_ok());
 }
 

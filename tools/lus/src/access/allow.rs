@@ -4,6 +4,7 @@ use clap::Args;
 use lus_map::access::Rules;
 use lus_map::{Iqn, Network, change};
 
+use crate::access::impact;
 use crate::access::restriction::edit_removed_host;
 use crate::cli::error::Result;
 use crate::cli::output::{Reply, first_few};
@@ -35,6 +36,9 @@ pub(crate) struct AllowArgs {
     /// Remove the rule and allow all addresses
     #[arg(long, conflicts_with = "networks")]
     off: bool,
+    /// Proceed even if a connected host loses its last path
+    #[arg(long = "yes-i-really-mean-it")]
+    really: bool,
 }
 
 impl AllowArgs {
@@ -47,12 +51,12 @@ impl AllowArgs {
                 return Ok(reply);
             }
         }
-        let changed = session
-            .change(|map, origin| match host {
-                Some(host) => change::allow::host(map, origin, target, host, &self.networks),
-                None => change::allow::target(map, origin, target, &self.networks),
-            })
-            .await?;
+        let allow = |map: &_, origin: &_| match host {
+            Some(host) => change::allow::host(map, origin, target, host, &self.networks),
+            None => change::allow::target(map, origin, target, &self.networks),
+        };
+        impact::check_disruption(session, self.really, allow).await?;
+        let changed = session.change(allow).await?;
         let map = changed.map.clone();
         let affected = map.hosts(target).filter(|other| host.is_none_or(|host| other.initiator == *host));
         let excluded: Vec<String> = affected

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use crate::access::target::no_such_target;
 use crate::access::withdrawn;
 use crate::cli::error::{Failure, Result};
-use crate::cli::output::{Reply, count};
+use crate::cli::output::{Reply, count, first_few};
 use crate::cli::table::{Align, Column, table};
 use crate::cli::text::lines as lines_of;
 use crate::cluster::session::Session;
@@ -73,7 +73,7 @@ pub(crate) struct SecretArgs {
     /// Remove the target's secret for mutual CHAP, which is otherwise kept
     #[arg(long, conflicts_with = "mutual")]
     no_mutual: bool,
-    /// Accept a secret in the file that was removed or replaced before
+    /// Replace a secret that hosts use by a generated one, or accept a secret in the file that was removed or replaced before
     #[arg(long = "yes-i-really-mean-it")]
     really: bool,
 }
@@ -270,12 +270,41 @@ async fn set(session: &Session, subject: Subject, name: &str, args: &SecretArgs)
         let needs_key = in_effect(&stored, &subject).is_some();
         withdrawn::confirm(&stored, &stored.set(&subject, chap.clone())?, needs_key, args.really)?;
     }
+    if generated
+        && !args.really
+        && let Some(old) = session.secrets().await?.as_ref().and_then(|stored| stored.chap(&subject))
+        && !old.is_lock()
+        && has_been_used(session, &subject, old).await?
+    {
+        let why = format!(
+            "{subject} has had a secret since {}; a generated one would replace it, and its hosts could not log in \
+             again until they have that; to proceed, pass --yes-i-really-mean-it",
+            old.changed
+        );
+        return Err(Failure::new(lusd_ceph::Errno::EPERM, why));
+    }
     let shown = generated.then(|| show(&subject, &chap));
     let done = change_credentials(session, &subject, chap, !args.no_mutual).await?;
     Ok(match shown {
         Some(shown) => shown.note(done.joined_notes()),
         None => done,
     })
+}
+
+/// Whether a host of `subject` may know its secret `chap`: one is logged in, or has logged out since the secret was set.
+/// Discovery sessions leave no record.
+async fn has_been_used(session: &Session, subject: &Subject, chap: &Chap) -> Result<bool> {
+    let (target, only) = match subject {
+        Subject::Discovery => return Ok(true),
+        Subject::Target(target) => (target, None),
+        Subject::Host(target, host) => (target, Some(host.as_str())),
+    };
+    let (map, logins) =
+        (session.map().await?, session.logins_and_logouts(std::slice::from_ref(target)).await?);
+    let has_left = |host: &&str| logins.last_logout(target, host).is_some_and(|when| when > chap.changed);
+    let left = map.hosts(target).map(|host| host.initiator.as_str()).filter(has_left);
+    let mut users = logins.for_target(target).map(|login| login.initiator.as_str()).chain(left);
+    Ok(users.any(|host| only.is_none_or(|only| only == host)))
 }
 
 /// Stores the CHAP credentials of `subject` (a host, a target or discovery). With `keep_mutual`, the target's stored
@@ -395,6 +424,30 @@ pub(crate) async fn record_events(
     for subject in subjects.iter().take(listed) {
         record_event(session, subject, &verb, Reply::default()).await;
     }
+}
+
+/// Checks that the removal of a target or host deletes no secret or key. Secrets that cannot be read are not deleted.
+///
+/// # Errors
+/// EPERM.
+pub(crate) async fn check_no_keys(session: &Session, gone: &Subject) -> Result<()> {
+    let Ok(Some(stored)) = session.secrets().await else { return Ok(()) };
+    let is_gone = |subject: &Subject| match (gone, subject) {
+        (_, Subject::Host(_, host)) if host.as_str() == lus_map::PLACEHOLDER_IQN => false,
+        (Subject::Target(target), Subject::Host(of, _)) => target == of,
+        _ => gone == subject,
+    };
+    let chap = stored.iter().filter(|(_, chap)| !chap.is_lock()).map(|(subject, _)| subject.clone());
+    let tls = stored.tls_hosts().map(|(host, _)| Subject::Host(host.target.clone(), host.initiator.clone()));
+    let owners = BTreeSet::from_iter(chap.chain(tls).filter(is_gone).map(|subject| subject.to_string()));
+    if owners.is_empty() {
+        return Ok(());
+    }
+    let why = format!(
+        "this deletes the secrets and keys of {}; to proceed, pass --yes-i-really-mean-it",
+        first_few(owners.into_iter())
+    );
+    Err(Failure::new(lusd_ceph::Errno::EPERM, why))
 }
 
 /// Removes the CHAP credentials of a target or host that was just removed. If the credentials cannot be removed, for
@@ -585,8 +638,7 @@ async fn list_with(
             Subject::Target(name) | Subject::Host(_, name) => name.to_string(),
         };
         let own = own_name(chap).unwrap_or_else(|| "-".to_owned());
-        let changed =
-            if chap.is_lock() { "locked by a restore".to_owned() } else { chap.changed.to_string() };
+        let changed = if chap.is_lock() { "locked".to_owned() } else { chap.changed.to_string() };
         let mut row = vec![
             name,
             chap.initiator.name().to_owned(),

@@ -1,7 +1,7 @@
 //! `lus host`: manages the initiators that may log in to a target.
 
 pub(crate) mod authentication;
-mod connections;
+pub(super) mod connections;
 pub(crate) mod group;
 mod list;
 mod paths;
@@ -23,6 +23,7 @@ use crate::access::host::authentication::KnownSecrets;
 use crate::access::host::group::GroupCommand;
 use crate::access::host::portals::PortalArgs;
 pub(crate) use crate::access::host::portals::format_networks;
+use crate::access::impact;
 use crate::access::tls::HostTls;
 use crate::cli::error::{Failure, Result};
 use crate::cli::limits::LimitArgs;
@@ -43,7 +44,9 @@ const RM_EXAMPLES: &str = "\
 Examples:
     lus host rm iqn.2026-11.com.example:store iqn.1994-05.com.redhat:web1
 
-With --yes-i-really-mean-it, LUNs that are mapped only to this host are unmapped too. The host's CHAP secrets or NVMe keys, and its TLS requirement, are always removed.
+The command needs --yes-i-really-mean-it if the host is connected and has a disk, or if it has LUNs, a secret or a key of its \
+own, which are removed too. It is refused if an open target would leave the host a disk, unless you pass --keep-access. \
+If you add the host again, it gets its restrictions back, and needs a new secret or key if it had one.
 
 A connected NVMe host keeps its mounts if it gets its access, its key and its disks back within a minute.";
 
@@ -87,8 +90,8 @@ Examples:
     lus host forget iqn.2026-11.com.example:store '*' --yes-i-really-mean-it
 
 A host may keep the device of an unmapped LUN, so LUS reuses the LUN only after that host has logged out, which a dead host never \
-does. This command frees the LUNs that are reserved only for the given host. Use it only if the host is permanently \
-gone or has deleted its old devices: otherwise the host could write data meant for an old disk to a new one.";
+does. This command frees the LUNs that are reserved only for the given host. It refuses a connected host. Use it only if the host is \
+permanently gone: one that returns with its old devices could write data meant for an old disk to a new one.";
 
 /// Subcommands of `lus host`.
 #[derive(Debug, Subcommand)]
@@ -112,6 +115,9 @@ pub(crate) enum HostCommand {
         /// IQN or NQN of the host
         #[arg(value_name = "INITIATOR_IQN")]
         initiator: Iqn,
+        /// In an open target, accept that the name keeps the disks that are mapped for all hosts
+        #[arg(long)]
+        keep_access: bool,
         #[command(flatten)]
         really: Really,
     },
@@ -124,6 +130,9 @@ pub(crate) enum HostCommand {
         /// IQN or NQN of the host
         #[arg(value_name = "INITIATOR_IQN")]
         initiator: Iqn,
+        /// In an open target, accept that the name keeps the disks that are mapped for all hosts
+        #[arg(long)]
+        keep_access: bool,
         #[command(flatten)]
         to: rename::NewName,
     },
@@ -239,26 +248,22 @@ impl HostCommand {
     pub(crate) async fn run(&self, session: &Session) -> Result<Reply> {
         match self {
             Self::Add { target, hosts } => add(session, target, hosts).await,
-            Self::Rm { target, initiator, really } => {
-                let before = session.map_if_any().await?;
-                let had_tls = before.is_some_and(|map| map.host(target, initiator).is_some_and(|it| it.tls));
+            Self::Rm { target, initiator, really, .. } => {
+                let gone = Subject::Host(target.clone(), initiator.clone());
+                if !really.yes {
+                    confirm_removal(session, target, initiator).await?;
+                }
                 let changed = session
                     .change(|map, origin| change::host::remove(map, origin, target, initiator, really.yes))
                     .await?;
-                // On an open target, the change has named the requirement among the protections that it ends.
-                let drops_tls = had_tls && !changed.map.admits(target, initiator);
                 let is_admitted = changed.map.admits(target, initiator);
                 let mut reply = changed.into_reply();
                 if is_admitted {
                     reply = reply.note("the target is open, so the host can still log in and use the disks that are mapped for all hosts");
                 }
-                if drops_tls {
-                    reply = reply.note("its TLS requirement is removed too; after lus host add, the host connects in plain text");
-                }
-                let gone = Subject::Host(target.clone(), initiator.clone());
                 Ok(auth::purge_credentials(session, &gone, reply).await)
             }
-            Self::Rename { target, initiator, to } => to.give(session, target, initiator).await,
+            Self::Rename { target, initiator, to, .. } => to.give(session, target, initiator).await,
             Self::Limit { target, initiator, limits } => {
                 let wanted = limits.requested()?;
                 let limit =
@@ -288,10 +293,35 @@ impl HostCommand {
     }
 }
 
+/// Fails with all that the removal of a host would take from it: the disks that it uses or has for itself, and its keys.
+async fn confirm_removal(session: &Session, target: &Iqn, host: &Iqn) -> Result<()> {
+    let Some(map) = session.map_if_any().await?.filter(|map| map.host(target, host).is_some()) else {
+        return Ok(());
+    };
+    let remove = |map: &_, origin: &_| change::host::remove(map, origin, target, host, true);
+    let risks = [
+        impact::check_disruption(session, false, remove).await.err(),
+        change::host::remove(&map, &session.store().origin(), target, host, false).err().map(Failure::from),
+        auth::check_no_keys(session, &Subject::Host(target.clone(), host.clone())).await.err(),
+    ];
+    Failure::all(risks.into_iter().flatten(), "")
+}
+
 /// Deletes the stored logins of a host. An unmapped LUN stays reserved while a logged-in host may have a stale device
 /// for it, so this also frees the LUNs that no other host keeps reserved.
 async fn forget(session: &Session, target: &Iqn, initiator: &str, really: bool) -> Result<Reply> {
     let initiator = Iqn::normalize(initiator);
+    // A daemon records a login again only after all sessions of its host have ended.
+    let mut connected = impact::connected_names(session, target).await?;
+    connected.retain(|name| initiator == "*" || initiator == name.as_str());
+    if !connected.is_empty() {
+        let why = format!(
+            "these hosts are connected, and could write to a disk that gets one of their old LUNs: {}; log them \
+             out, or name only hosts that are gone",
+            first_few(connected.into_iter())
+        );
+        return Err(Failure::new(Errno::EBUSY, why));
+    }
     let logins = session.logins(std::slice::from_ref(target)).await?;
     let is_match = |login: &&Login| initiator == "*" || login.initiator == initiator;
     let matching: Vec<&Login> = logins.for_target(target).filter(is_match).collect();

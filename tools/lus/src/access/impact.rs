@@ -1,6 +1,9 @@
 //! Names the connected hosts that lose access, a path or a disk by a command. Compares the map before and after it.
 //!
-//! The sessions are read first, because the change ends them. The notes are advice, so a failed read only omits them.
+//! A command that names a disk and the access to end, such as an unmap, only reports those hosts. Any other command that
+//! would cut one off [asks first](check_disruption).
+//!
+//! The sessions are read first, because the change ends them. Access must stay revocable, so a failed read finds no host.
 
 mod losses;
 
@@ -8,7 +11,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use lus_map::sessions::LiveHost;
-use lus_map::{Iqn, LuName, LusMap};
+use lus_map::{Change, Iqn, LuName, LusMap, Origin, Refusal};
+use lusd_ceph::Errno;
 
 use crate::access::auth::{HostAuth, TargetAuth};
 use crate::access::host::HostCommand;
@@ -33,8 +37,6 @@ enum Scope<'a> {
     Access(&'a Iqn, Option<&'a Iqn>),
     /// The key of a subsystem, or of one of its hosts.
     Key(&'a Iqn, Option<&'a Iqn>),
-    /// The old TLS keys of a host.
-    OldTlsKeys(&'a Iqn, Option<&'a Iqn>),
 }
 
 impl<'a> Scope<'a> {
@@ -67,9 +69,6 @@ impl<'a> Scope<'a> {
             }
             Command::Host(HostCommand::Tls(HostTls::Set { host, .. } | HostTls::Rm(host))) => {
                 Self::Access(&host.target, Some(&host.initiator))
-            }
-            Command::Host(HostCommand::Tls(HostTls::DropOld(host))) => {
-                Self::OldTlsKeys(&host.target, Some(&host.initiator))
             }
             // No wildcard: a new command must state whether it can take access away.
             Command::Lun(LunCommand::Map { .. } | LunCommand::Ls(_) | LunCommand::Pv(_))
@@ -120,7 +119,7 @@ impl<'a> Scope<'a> {
                 | HostCommand::Test(_)
                 | HostCommand::Group(GroupCommand::Ls { .. })
                 | HostCommand::Auth(HostAuth::Set { .. } | HostAuth::Rm { .. } | HostAuth::Ls { .. })
-                | HostCommand::Tls(HostTls::Ls { .. }),
+                | HostCommand::Tls(HostTls::DropOld { .. } | HostTls::Ls { .. }),
             )
             | Command::Map(MapCommand::Backup(_) | MapCommand::Promote(_) | MapCommand::Enable(_))
             | Command::Init(_)
@@ -152,7 +151,7 @@ impl<'a> Scope<'a> {
     fn includes(self, live: &LiveHost) -> bool {
         match self {
             Self::All | Self::Disk(_) => true,
-            Self::Access(target, host) | Self::Key(target, host) | Self::OldTlsKeys(target, host) => {
+            Self::Access(target, host) | Self::Key(target, host) => {
                 live.target == *target && host.is_none_or(|host| host.as_str() == live.initiator)
             }
         }
@@ -169,13 +168,14 @@ pub(crate) fn asserts_revocation(command: &Command) -> bool {
     }
 }
 
-/// Refuses a command with `--require-ack` that cannot end the access that it names, before it changes anything.
+/// Refuses a command that cannot end the access that it names, before it changes anything.
 ///
 /// # Errors
 /// EPERM for the removal or the rename of a host in an open target that maps a disk for all hosts.
 pub(crate) async fn check_revocable(session: &Session, command: Option<&Command>) -> Result<()> {
     let Some(Command::Host(
-        HostCommand::Rm { target, initiator, .. } | HostCommand::Rename { target, initiator, .. },
+        HostCommand::Rm { target, initiator, keep_access: false, .. }
+        | HostCommand::Rename { target, initiator, keep_access: false, .. },
     )) = command
     else {
         return Ok(());
@@ -187,9 +187,9 @@ pub(crate) async fn check_revocable(session: &Session, command: Option<&Command>
     {
         let why = format!(
             "target '{target}' is open, so host '{initiator}' would keep the disks that are mapped for all hosts; set 'open: false' with lus apply first, \
-             or omit --require-ack"
+             or accept that with --keep-access"
         );
-        return Err(Failure::new(lusd_ceph::Errno::EPERM, why));
+        return Err(Failure::new(Errno::EPERM, why));
     }
     Ok(())
 }
@@ -214,14 +214,6 @@ impl<'a> ConnectedHosts<'a> {
     pub(crate) async fn report(self, session: &Session, reply: Result<Reply>) -> Result<Reply> {
         let only = match self.scope {
             Scope::Key(..) => return Ok(reply?.note(self.key_note())),
-            Scope::OldTlsKeys(..) => {
-                let LiveHost { initiator: host, target, .. } = &self.hosts[0];
-                return Ok(reply?.note(format!(
-                    "connected host {host} keeps its connections, but needs the newest key to reconnect; to end those \
-                     with a dropped key: {}",
-                    lus_map::command!("lus host disconnect {} {} --withdrawn", target, host)
-                )));
-            }
             Scope::Disk(name) => self.map.lu_named(name).map(|lu| lu.id),
             Scope::All | Scope::Access(..) => None,
         };
@@ -241,6 +233,53 @@ impl<'a> ConnectedHosts<'a> {
             first_few(names.into_iter())
         )
     }
+}
+
+/// Returns the latest map, and what `intent` would make of it. `None` if the change is refused, or changes nothing.
+pub(crate) async fn try_out(
+    session: &Session,
+    intent: impl Fn(&LusMap, &Origin) -> std::result::Result<Change, Refusal>,
+) -> Result<Option<(Arc<LusMap>, LusMap)>> {
+    let Some(map) = session.map_if_any().await? else { return Ok(None) };
+    let Ok(Change::Make { increment, .. }) = intent(&map, &session.store().origin()) else { return Ok(None) };
+    Ok(map.apply(&increment).ok().map(|after| (map, after)))
+}
+
+/// Refuses a change that takes a disk or the last path from a connected host, unless it `is_confirmed`.
+///
+/// # Errors
+/// EBUSY, with each such host and its disks.
+pub(crate) async fn check_disruption(
+    session: &Session,
+    is_confirmed: bool,
+    intent: impl Fn(&LusMap, &Origin) -> std::result::Result<Change, Refusal>,
+) -> Result<()> {
+    if is_confirmed {
+        return Ok(());
+    }
+    let Some((before, after)) = try_out(session, intent).await? else { return Ok(()) };
+    let risks =
+        disruptions(session, &before, &after).await.into_iter().map(|why| Failure::new(Errno::EBUSY, why));
+    Failure::all(
+        risks,
+        "\nnothing was changed; unmount those disks and log the hosts out, or pass --yes-i-really-mean-it",
+    )
+}
+
+/// Describes each connected host that would lose a disk or its last path if the map `before` became `after`.
+pub(crate) async fn disruptions(session: &Session, before: &LusMap, after: &LusMap) -> Vec<String> {
+    let hosts = connected(session, before, Scope::All).await;
+    let lost = [losses::without_disks(before, after, &hosts), losses::without_paths(before, after, &hosts)];
+    losses::limited(lost.concat())
+}
+
+/// Returns the names of the hosts that `target` admits, and that have a session with a daemon that is up.
+pub(crate) async fn connected_names(session: &Session, target: &Iqn) -> Result<BTreeSet<String>> {
+    let Some(map) = session.map_if_any().await? else { return Ok(BTreeSet::new()) };
+    let is_open = map.target(target).is_some_and(|it| it.open);
+    let is_admitted = |name: &String| is_open || map.hosts(target).any(|it| it.initiator.as_str() == name);
+    let hosts = connected(session, &map, Scope::Access(target, None)).await;
+    Ok(hosts.into_iter().map(|live| live.initiator).filter(is_admitted).collect())
 }
 
 /// Describes what connected hosts would lose if the map `before` became `after`.

@@ -7,15 +7,17 @@ mod volume;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use clap::{Args, Subcommand};
+use clap::{ArgGroup, Args, Subcommand};
 use lus_map::change::group::{self, MapGroupLun, QuarantineContext};
 use lus_map::change::lun::{MapLun, UnmapLun};
 use lus_map::change::remap::{Audience, Remap};
 use lus_map::{GroupName, Iqn, Logins, Lu, LuName, Lun, LunQuarantine, LusMap, Origin, change};
 use lusd_ceph::Errno;
 
+use crate::access::impact;
 use crate::cli::error::{Failure, Result};
-use crate::cli::output::Reply;
+use crate::cli::output::{Reply, first_few};
+use crate::cluster::commit::OnEnd;
 use crate::cluster::session::Session;
 
 /// An unmapped LUN cannot be reused until the daemons have reported which hosts are logged in. This is how long to wait
@@ -35,10 +37,11 @@ Examples:
 
 Without --lun, the logical unit gets its previous LUN, or else the lowest LUN that is neither in use nor reserved. By \
 default all hosts of the target see it. --host maps it to one host, and --group to all current and future members of a host group \
-(lus host group). --read-only rejects writes through this mapping only; to reject writes from all hosts, use lus lu access.
+(lus host group). --read-only rejects writes through this mapping only; to reject writes from all hosts, use lus lu access. \
+A mapping that was read-only when it was removed returns read-only, unless you pass --replace.
 
---replace changes the hosts or the access of a mapping, and keeps its LUN. Hosts that keep the disk are not interrupted. The other \
-hosts of a replaced mapping lose the disk.
+--replace changes the hosts or the access of a mapping, and keeps its LUN. Hosts that keep the disk are not interrupted. If another \
+host of a replaced mapping would lose the disk, or a connected host its LUN, the command needs --yes-i-really-mean-it.
 
 In an NVMe subsystem a disk has the same number for all hosts. A disk cannot be mapped by both iSCSI and NVMe.
 
@@ -57,7 +60,7 @@ kept. The LUN is not reused for another disk until the hosts that saw it have lo
 #[derive(Debug, Subcommand)]
 pub(crate) enum LunCommand {
     /// Map a logical unit to all hosts of a target, to one host or to a host group
-    #[command(after_long_help = MAP_EXAMPLES)]
+    #[command(after_long_help = MAP_EXAMPLES, group = ArgGroup::new("risk").args(["lun", "replace"]).multiple(true))]
     Map {
         #[command(flatten)]
         mapping: Mapping,
@@ -68,9 +71,9 @@ pub(crate) enum LunCommand {
         #[arg(long)]
         replace: bool,
         /// With --lun, reuse a LUN that is still reserved after an unmap; confirms that the hosts have removed their
-        /// devices for its previous disk
-        #[arg(long = "yes-i-really-mean-it", requires = "lun")]
-        deleted: bool,
+        /// devices for its previous disk. With --replace, take the disk from the other hosts
+        #[arg(long = "yes-i-really-mean-it", requires = "risk")]
+        really: bool,
         /// All hosts of a line that repeats --host. They get the same LUN if that is possible
         #[arg(long, value_name = "INITIATOR_IQN", hide = true)]
         shared_with: Vec<Iqn>,
@@ -113,6 +116,27 @@ impl Mapping {
             .grants_nothing(map)
     }
 
+    /// Checks that each listed host that has the disk in `before` has it in `after`, whether or not it is connected.
+    fn check_others_keep_disk(&self, before: &LusMap, after: &LusMap) -> Result<()> {
+        let Self { target, lu, .. } = self;
+        let Some(id) = before.lu_named(lu).map(|lu| lu.id) else { return Ok(()) };
+        let has_disk = |map: &LusMap, host: &Iqn| map.view(target, host).any(|(_, it)| it.id == id);
+        let hosts = before
+            .hosts(target)
+            .map(|host| &host.initiator)
+            .filter(|it| it.as_str() != lus_map::PLACEHOLDER_IQN);
+        let losers = Vec::from_iter(hosts.filter(|host| has_disk(before, host) && !has_disk(after, host)));
+        if losers.is_empty() {
+            return Ok(());
+        }
+        let why = format!(
+            "this replaces a mapping that covers other hosts, and {} would lose {lu}\nnothing was changed; to take the \
+             disk from them, pass --yes-i-really-mean-it",
+            first_few(losers.into_iter().map(Iqn::to_string))
+        );
+        Err(Failure::new(Errno::EBUSY, why))
+    }
+
     fn audience(&self) -> Audience<'_> {
         let group = self.group.as_ref().map(Audience::Group);
         self.host.as_ref().map(Audience::Host).or(group).unwrap_or(Audience::All)
@@ -129,16 +153,26 @@ impl LunCommand {
         {
             check_registrants(session, &mapping.target, lu).await?;
         }
+        if let Self::Unmap(Mapping { lu, .. }) = self
+            && let Some(map) = session.map_if_any().await?
+            && map.lu_named(lu).is_some_and(|it| it.trashed.is_some())
+        {
+            let restore = lus_map::command!("lus lu restore {} --unmapped", lu);
+            let why = format!(
+                "{lu} is in the trash, and a restore brings its mappings back; to prevent that: {restore}"
+            );
+            return Err(Failure::new(Errno::EBUSY, why));
+        }
         match self {
             Self::Map {
                 mapping: mapping @ Mapping { target, lu, lun, host, group },
                 read_only,
                 replace,
-                deleted,
+                really,
                 shared_with,
             } => {
                 let (logins, read_only, deleted) =
-                    (&quarantine_logins(session, target).await?, *read_only, *deleted);
+                    (&quarantine_logins(session, target).await?, *read_only, *really && lun.is_some());
                 let add = |map: &LusMap, origin: &Origin, lun| {
                     let (target, lu, host) = (target.clone(), lu.clone(), host.clone());
                     match group.clone() {
@@ -155,15 +189,26 @@ impl LunCommand {
                     }
                 };
                 let remap = Remap { target, lu, audience: mapping.audience(), lun: *lun, read_only };
-                let changed = session.change(|map, origin| match *replace || remap.affects_no_host(map) {
-                    true => remap.replace(map, origin, add),
-                    false => {
-                        let common = change::lun::common_lun(map, target, lu, shared_with, logins);
-                        let shared =
-                            common.filter(|_| lun.is_none()).and_then(|it| add(map, origin, Some(it)).ok());
-                        shared.map_or_else(|| add(map, origin, *lun), Ok)
+                if *replace && !*really {
+                    let replace = |map: &_, origin: &_| remap.replace(map, origin, add);
+                    if let Some((before, after)) = impact::try_out(session, replace).await? {
+                        mapping.check_others_keep_disk(&before, &after)?;
                     }
-                });
+                    impact::check_disruption(session, false, replace).await?;
+                }
+                // `--replace` states the mode, also in place of a remembered one.
+                let on_end = if *replace { OnEnd::Name } else { OnEnd::Reinstate };
+                let changed =
+                    session.change_with(on_end, |map, origin| match *replace || remap.affects_no_host(map) {
+                        true => remap.replace(map, origin, add),
+                        false => {
+                            let common = change::lun::common_lun(map, target, lu, shared_with, logins);
+                            let shared = common
+                                .filter(|_| lun.is_none())
+                                .and_then(|it| add(map, origin, Some(it)).ok());
+                            shared.map_or_else(|| add(map, origin, *lun), Ok)
+                        }
+                    });
                 let changed = changed.await?;
                 let numbers = shared_with.iter().flat_map(|host| changed.map.view(target, host));
                 let numbers =

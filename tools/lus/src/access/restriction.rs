@@ -15,16 +15,13 @@ Examples:
     lus restriction ls
     lus restriction rm --host iqn.1994-05.com.redhat:web1
 
-LUS remembers the restrictions of each target, host, mapping and disk that is removed. When it is added to the same \
-target again, the REST API gives them back, and lus apply and lus import lift none but limits without a confirmation. lus host allow and lus host portals \
-also change the remembered rules of a removed host. See doc/security.md.";
+LUS remembers the restrictions of each target, host, mapping and disk that is removed, and gives them back when the same \
+name is added again. lus apply and lus import ask before they lift one. lus host allow and lus host portals also change \
+the remembered rules of a removed host. See doc/security.md.";
 
 const ACK_EXAMPLES: &str = "\
 Examples:
-    lus restriction ack --target iqn.2026-11.com.example:store
-
-First read the lines of LUS_RESTRICTION_DROPPED in lus health detail, and set the restrictions that should still apply. \
-LUS does not warn again that the same host or target lacks the same restriction.";
+    lus restriction ack";
 
 const COLUMNS: [Column; 5] = [
     ("TARGET", Align::Left),
@@ -50,10 +47,10 @@ pub(crate) enum RestrictionCommand {
         #[arg(long, conflicts_with_all = ["target", "host", "lu"])]
         all: bool,
     },
-    /// Acknowledge the health warnings of restrictions that the REST API may have dropped
+    /// Do nothing: the REST API refuses an edit that would drop a restriction, so no warning needs this
     #[command(after_long_help = ACK_EXAMPLES)]
     Ack {
-        /// Only the warnings of this target
+        /// Ignored
         #[arg(long, value_name = "IQN")]
         target: Option<Iqn>,
     },
@@ -85,10 +82,7 @@ impl RestrictionCommand {
     /// Runs the subcommand.
     pub(crate) async fn run(&self, session: &Session) -> Result<Reply> {
         match self {
-            Self::Ack { target } => {
-                let removed = session.store().remove_notices(target.as_ref()).await?;
-                Ok(Reply::done(format!("acknowledged {}", count(removed, "warning"))))
-            }
+            Self::Ack { .. } => Ok(Reply::done("there is no warning to acknowledge")),
             Self::Ls(filter) => {
                 let remembered = session.remembered().await?;
                 // The entries outlast a lost map.
@@ -147,7 +141,7 @@ pub(super) async fn edit_removed_host(
     // A host that has returned meanwhile may have got its previous rules.
     let (Some(rules), true) = (edited, is_removed().await?) else { return Ok(None) };
     Ok(Some(Reply::done(format!(
-        "{wanted} is removed at present; when the REST API adds it again, its restrictions are: {rules}"
+        "{wanted} is removed at present; when it is added again, its restrictions are: {rules}"
     ))))
 }
 
@@ -160,9 +154,7 @@ fn list(map: Option<&LusMap>, mut entries: Vec<(&Entry, &Removal)>) -> Reply {
     // An interrupted command can leave an entry for something that exists.
     if let Some(map) = map {
         let access = Access::new(map, None);
-        let is_admitted =
-            |it: &Entry| it.target().zip(it.host()).is_none_or(|(target, host)| map.admits(target, host));
-        entries.retain(|(it, _)| access.rules(it).is_none() || !is_admitted(it));
+        entries.retain(|(entry, _)| !access.has(entry));
     }
     let rows = entries.iter().map(|(entry, removal)| {
         let names = [
@@ -174,11 +166,7 @@ fn list(map: Option<&LusMap>, mut entries: Vec<(&Entry, &Removal)>) -> Reply {
         names.iter().map(|it| it.unwrap_or("-").to_owned()).chain([removal.when.to_string(), rules]).collect()
     });
     let json = Vec::from_iter(entries.iter().map(|(entry, removal)| to_json(entry, removal)));
-    let reply = Reply::data(table(&COLUMNS, rows), json);
-    match entries.iter().any(|(_, removal)| removal.rules == Rules::default()) {
-        true => reply.note("hosts and mappings without restrictions are kept so that LUS can recognize their target under a new name"),
-        false => reply,
-    }
+    Reply::data(table(&COLUMNS, rows), json)
 }
 
 fn to_json(entry: &Entry, removal: &Removal) -> Value {

@@ -14,7 +14,7 @@ use crate::access::auth::{self, TargetAuth};
 use crate::access::host::authentication::KnownSecrets;
 use crate::access::lun::list::{lun_json, lun_table};
 use crate::cli::error::{Failure, Result};
-use crate::cli::fail_if_exists::{FailIfExists, creation};
+use crate::cli::existing::{FailIfExists, creation};
 use crate::cli::options::{Really, Switch};
 use crate::cli::output::{Reply, count};
 use crate::cli::table::{Align, Column, table};
@@ -35,7 +35,7 @@ const RM_EXAMPLES: &str = "\
 Examples:
     lus target rm iqn.2026-11.com.example:store
 
-With --yes-i-really-mean-it, the target's hosts and LUN mappings are removed too. The logical units are kept.";
+With --yes-i-really-mean-it, the target's hosts, secrets and LUN mappings are removed too. The logical units are kept.";
 
 const COPY_EXAMPLES: &str = "\
 Examples:
@@ -120,13 +120,19 @@ impl TargetCommand {
                 info(map.as_deref(), target, &KnownSecrets::read(session).await)
             }
             Self::Rm { target, really } => {
+                let gone = Subject::Target(target.clone());
                 if really.yes {
                     remove_hosts_in_batches(session, target).await?;
+                } else if let Some(map) =
+                    session.map_if_any().await?.filter(|map| map.target(target).is_some())
+                {
+                    let in_use = change::target::remove(&map, &session.store().origin(), target, false).err();
+                    let keys = auth::check_no_keys(session, &gone).await.err();
+                    Failure::all(in_use.map(Failure::from).into_iter().chain(keys), "")?;
                 }
                 let changed = session
                     .change(|map, origin| change::target::remove(map, origin, target, really.yes))
                     .await?;
-                let gone = Subject::Target(target.clone());
                 Ok(auth::purge_credentials(session, &gone, changed.into_reply()).await)
             }
             Self::Allow { target, rule } => rule.set(session, target, None).await,

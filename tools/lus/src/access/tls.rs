@@ -11,8 +11,10 @@ use lus_map::{HostKey, Iqn, LusMap, Secrets, Subject, change, command};
 use lusd_ceph::Errno;
 use serde_json::json;
 
-use crate::access::{auth, withdrawn};
+use crate::access::host::connections::Selection;
+use crate::access::{auth, impact, withdrawn};
 use crate::cli::error::{Failure, Kind, Result};
+use crate::cli::options::Really;
 use crate::cli::output::{Reply, count};
 use crate::cli::table::{Align, table_with_optional};
 use crate::cli::text;
@@ -23,8 +25,8 @@ Examples:
     lus host tls set nqn.2026-11.com.example:store nqn.2026-11.com.example:web1
     lus host tls set nqn.2026-11.com.example:store nqn.2026-11.com.example:web1 -i web1.key
 
-The command prints what to run on the host. Without -i, a key is generated and printed only once. The host's plain \
-connections end at once, and its I/O waits, so run those commands within a minute.
+The command prints what to run on the host. Without -i, a key is generated and printed only once. A host that has plain \
+connections needs --yes-i-really-mean-it. They end at once, and its I/O waits, so run those commands within a minute.
 
 To replace a key, run the command again, update the host, and then run lus host tls drop-old. Until then, old keys stay valid.";
 
@@ -50,12 +52,17 @@ pub(crate) enum HostTls {
         /// Read a key of the form NVMeTLSkey-1:01:...: from FILE (- for stdin)
         #[arg(short, long = "in-file", value_name = "FILE")]
         input: Option<PathBuf>,
-        /// Accept a key in the file that was dropped or removed before
+        /// End the plain connections of a connected host, and accept a key in the file that was dropped or removed before
         #[arg(long = "yes-i-really-mean-it")]
         really: bool,
     },
-    /// Accept only a host's newest TLS key for new connections
-    DropOld(HostArgs),
+    /// Accept only a host's newest TLS key, and end the connections that use another one
+    DropOld {
+        #[command(flatten)]
+        host: HostArgs,
+        #[command(flatten)]
+        really: Really,
+    },
     /// Remove a host's TLS keys, and let it connect in plain text
     Rm(HostArgs),
     /// List the hosts that use TLS (keys are not shown)
@@ -71,7 +78,7 @@ impl HostTls {
     pub(crate) async fn run(&self, session: &Session) -> Result<Reply> {
         match self {
             Self::Set { host, input, really } => host.set(session, input.as_deref(), *really).await,
-            Self::DropOld(host) => host.drop_old(session).await,
+            Self::DropOld { host, really } => host.drop_old(session, really.yes).await,
             Self::Rm(host) => host.remove(session).await,
             Self::Ls { target } => {
                 if let Some(target) = target {
@@ -127,6 +134,7 @@ impl HostArgs {
         let map = session.map().await?;
         auth::check_host(&map, target, initiator)?;
         require(&map, &session.store().origin())?;
+        impact::check_disruption(session, really, require).await?;
         let key = match input {
             Some(path) => parse_key_file(path, &text::read_file_or_stdin(path, auth::FILE_BYTES_MAX)?)?,
             None => TlsKey::new(auth::random_bytes()?),
@@ -213,16 +221,34 @@ impl HostArgs {
         commands
     }
 
-    async fn drop_old(&self, session: &Session) -> Result<Reply> {
-        let (counts, subject) = (self.change_keys(session, TlsChange::DropOld).await?, self.subject());
-        match counts.before {
-            0 => Err(self.has_no_key()),
-            1 => Ok(Reply::done(format!("{subject} has no old TLS key"))),
+    async fn drop_old(&self, session: &Session, really: bool) -> Result<Reply> {
+        let subject = self.subject();
+        if session.secrets().await?.is_none_or(|stored| stored.tls_keys(&self.key()).is_empty()) {
+            session.require_secrets().await?;
+            return Err(self.has_no_key());
+        }
+        let connections = Selection { target: self.target.clone(), initiator: Some(self.initiator.clone()) };
+        if !really && let outdated @ 1.. = connections.count_outdated(session).await? {
+            let why = format!(
+                "{subject} would lose {} with an old key; move them to the newest key first, or pass \
+                 --yes-i-really-mean-it",
+                count(outdated, "connection")
+            );
+            return Err(Failure::new(Errno::EBUSY, why));
+        }
+        let reply = match self.change_keys(session, TlsChange::DropOld).await?.before {
+            0 | 1 => Reply::done(format!("{subject} has no old TLS key")),
             keys => {
                 let reply = Reply::done(format!("dropped {} of {subject}", count(keys - 1, "old TLS key")));
-                Ok(auth::record_event(session, &subject, "drop-old-tls-keys", reply).await)
+                auth::record_event(session, &subject, "drop-old-tls-keys", reply).await
             }
-        }
+        };
+        let disconnected = connections.disconnect(session).await?;
+        let ended = disconnected.joined_notes();
+        Ok(match disconnected.into_result() {
+            Ok(()) => reply.note(ended),
+            Err(failure) => reply.with_failure(failure),
+        })
     }
 
     async fn remove(&self, session: &Session) -> Result<Reply> {

@@ -1,6 +1,5 @@
 //! API endpoints that set CHAP credentials for hosts, targets and discovery.
 
-use lus_map::access::{Entry, Rules};
 use lus_map::{Chap, Credentials, Secret, Subject, Timestamp};
 use lusd_ceph::Errno;
 
@@ -24,18 +23,7 @@ pub(super) async fn client(
     if mappings::is_placeholder(&host) {
         return Err(Failure::invalid("this initiator is a placeholder; its CHAP secret cannot be changed"));
     }
-    let done = set(session, Subject::Host(target, host.clone()), fields).await?;
-    // The client has asked for no secret, so that of a removed target must not return with the host's disks.
-    if fields.text("username") == Some("") {
-        let map = session.map().await?;
-        let forget = |entry: &Entry, rules: &mut Rules| {
-            rules.key &= !matches!(entry, Entry::Host(of, name) if *name == host && map.target(of).is_none());
-            true
-        };
-        // After a failure, the host can only be more restricted than asked for.
-        let _ = session.store().edit_remembered(|all| all.retain(forget)).await;
-    }
-    Ok(done)
+    set(session, Subject::Host(target, host), fields).await
 }
 
 /// Handles `api/targetauth/{target}`: enables or disables the ACL if `action` is given, otherwise sets the target's
@@ -58,7 +46,7 @@ pub(super) async fn target(session: &Session, target: &str, fields: &Fields) -> 
         Errno::EEXIST => Failure::new(
             Errno::EEXIST,
             format!(
-                "{}; the ACL mode can be changed only while the target has no hosts and no disks",
+                "{}; the ACL mode can be changed only while the target has no hosts, groups or disks",
                 failure.message
             ),
         ),

@@ -8,7 +8,7 @@ use serde_json::json;
 use super::limit::Dependency;
 use super::request::{Fields, Method};
 use super::response::ApiResponse;
-use super::{auth, clients, disks, info, settings, targets};
+use super::{auth, clients, disks, info, removals, settings, targets};
 use crate::cli::error::Result;
 use crate::cluster::session::Session;
 
@@ -179,6 +179,7 @@ impl RoutedRequest {
     pub(super) async fn execute(&self, session: &Arc<Session>, fields: &Fields) -> Result<ApiResponse> {
         let name = |at: usize| self.names[at].as_str();
         let method = self.method;
+        removals::check(session, self, fields).await?;
         match self.call {
             Call::Calls => Ok(listing()),
             Call::Ping => Ok(ApiResponse::done("pong")),

@@ -13,7 +13,7 @@ use crate::access::host::group::{remove, remove_in_batches};
 use crate::access::lun::quarantine_logins;
 use crate::cli::error::{Failure, Result};
 use crate::cli::options::Really;
-use crate::cli::output::{Reply, first_few};
+use crate::cli::output::Reply;
 use crate::cluster::session::Session;
 use crate::lu::{Intent, make_current};
 
@@ -28,9 +28,8 @@ pub(super) async fn client(
 ) -> Result<ApiResponse> {
     let (target, initiator) = (iqn(target)?, parse_host(host)?);
     if method == Method::Put {
-        let added = HostCommand::Add { target: target.clone(), hosts: vec![initiator] }.run(session).await?;
-        let note = session.map().await.ok().and_then(|map| shared_disks_note(&map, &target));
-        return Ok(ApiResponse::from(added).with_warning(note));
+        side_effects::check_new_host(session, &target, &initiator, fields).await?;
+        return Ok(HostCommand::Add { target, hosts: vec![initiator] }.run(session).await?.into());
     }
     if info::is_logged_in(session, &target, &initiator).await? {
         return Err(Failure::invalid(format!(
@@ -39,19 +38,10 @@ pub(super) async fn client(
         )));
     }
     side_effects::check_host_removal(session, &target, &initiator, fields).await?;
-    Ok(HostCommand::Rm { target, initiator, really: Really { yes: true } }.run(session).await?.into())
-}
-
-/// Names the disks that every listed host of `target` gets. In ceph-iscsi a new host has none, so its clients expect none.
-fn shared_disks_note(map: &LusMap, target: &Iqn) -> Option<String> {
-    map.target(target).filter(|target| !target.open)?;
-    let shared =
-        Vec::from_iter(map.luns(target).filter(|it| it.host.is_none()).map(|it| map.lu_name(&it.lu)));
-    let remedy = lus_map::command!("lus lun map {} {} --group GROUP --replace", target, shared.first()?);
-    Some(format!(
-        "the host gets the disks that are mapped for all hosts of this target: {}; to give one only to a host group: {remedy}",
-        first_few(shared.iter().map(ToString::to_string))
-    ))
+    Ok(HostCommand::Rm { target, initiator, keep_access: true, really: Really { yes: true } }
+        .run(session)
+        .await?
+        .into())
 }
 
 /// Handles `api/clientlun/{target}/{host}`: maps or unmaps an LU for one host.
@@ -94,9 +84,7 @@ pub(super) async fn group(
     let target = iqn(target)?;
     let group = (&target, &name);
     if method == Method::Delete {
-        let warning = side_effects::report_group_removal(session, group, fields).await?;
-        let removed = remove(session, group, LunsOnLeave::Keep, true).await?;
-        return Ok(ApiResponse::from(removed.into_reply()).with_warning(warning));
+        return Ok(remove(session, group, LunsOnLeave::Keep, true).await?.into_reply().into());
     }
     let (hosts, mut disks): (Vec<Iqn>, Vec<LuName>) = (fields.list("members")?, fields.list("disks")?);
     let intent = if fields.non_empty("action") == Some("remove") { Intent::Revoke } else { Intent::Grant };
@@ -108,6 +96,7 @@ pub(super) async fn group(
     // meanwhile.
     let changed = match fields.non_empty("action").unwrap_or("add") {
         "add" => {
+            side_effects::check_joining_hosts(session, group, &hosts, fields).await?;
             let logins = quarantine_logins(session, &target).await?;
             let join = |map: &LusMap, origin: &Origin| {
                 block_in_place(|| mappings::add_to_group(map, origin, group, &hosts, &disks, &logins))

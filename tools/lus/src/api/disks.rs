@@ -13,6 +13,7 @@ use crate::cli::options::Really;
 use crate::cli::size::Size;
 use crate::cluster::image;
 use crate::cluster::session::Session;
+use crate::lu::create::is_empty_image;
 use crate::lu::default_wwn_of;
 use crate::lu::{Identity, Intent, LuCommand, Shape, follow_renames, make_current, remove_unmapped};
 
@@ -105,7 +106,7 @@ async fn create(session: &Session, lu: LuName, size: Option<Size>, fields: &Fiel
 /// client retry a request that created the image but failed before adding the LU. ceph-iscsi does the same.
 ///
 /// # Errors
-/// EEXIST if the image has a different size.
+/// EEXIST if the image has data, or a different size.
 async fn is_leftover_image(session: &Session, lu: &LuName, size: Size) -> Result<bool> {
     let LuName::Rbd(spec) = lu else { return Ok(false) };
     if session.load_or_create_map().await?.lu_by_current_name(lu).is_some() {
@@ -116,17 +117,16 @@ async fn is_leftover_image(session: &Session, lu: &LuName, size: Size) -> Result
         Err(failure) if failure.errno == Errno::ENOENT => return Ok(false),
         image => image?,
     };
-    let is = Size(image.size());
+    let (is, id) = (Size(image.size()), image.id().to_owned());
     image.close().await?;
-    match is == size {
-        true => Ok(true),
-        false => Err(Failure::new(
-            Errno::EEXIST,
-            format!(
-                "image {spec} already exists with a size of {is}; omit the size to add the existing image"
-            ),
-        )),
-    }
+    let difference = match is == size {
+        true if is_empty_image(&pool, spec, &id).await? => return Ok(true),
+        true => "older data".to_owned(),
+        false => format!("a size of {is}"),
+    };
+    let why =
+        format!("image {spec} already exists with {difference}; omit the size to add the existing image");
+    Err(Failure::new(Errno::EEXIST, why))
 }
 
 /// Converts the request's `wwn` field into a SCSI identity. The field holds an LU id or a WWN as shown by `api/config`,

@@ -262,24 +262,13 @@ pub(super) fn add_to_group(
                 return Ok(Change::Already { message: String::new() });
             }
             let lun = Some(lun_for_hosts(map, origin, target, lu, logins)?);
-            let read_only = members_only_read(map, group, lu);
             let (target, group, lu) = (target.clone(), name.clone(), lu.clone());
-            let request = MapGroupLun { target, group, lu, lun, read_only };
+            let request = MapGroupLun { target, group, lu, lun, read_only: false };
             group::map_lun(map, origin, &request, knowledge)
         }));
     }
     let message = format!("hosts and disks added to host group '{name}' of target '{target}'");
     change::together(map, origin, &format!("host group add {target} {name}"), &message, intents)
-}
-
-/// Whether a group has members, and each has a read-only mapping of `lu`. That is so when the Dashboard renames a group
-/// with a read-only LUN: it removes the group, whose members keep their LUNs, and creates another.
-fn members_only_read(map: &LusMap, (target, name): (&Iqn, &GroupName), lu: &LuName) -> bool {
-    let id = map.lu_named(lu).map(|lu| lu.id);
-    let read_only = map.luns(target).filter(|it| it.read_only && Some(it.lu) == id);
-    let readers = BTreeSet::from_iter(read_only.filter_map(|it| it.host.as_ref()));
-    let mut members = map.members(target, name).peekable();
-    members.peek().is_some() && members.all(|host| readers.contains(&host.initiator))
 }
 
 /// Fails if a host that is joining the group has its own mapping of an LU that is neither in the group nor among the
@@ -339,7 +328,10 @@ fn group_has_lu(map: &LusMap, (target, name): (&Iqn, &GroupName), lu: &LuName) -
 /// Counts the hosts and the LUNs of a target. The placeholder initiator (the dummy host for reserved LUNs) is not
 /// counted as a host, because it can be left behind when a `lus` command unmaps its last LU.
 fn count_hosts_and_luns(map: &LusMap, target: &Iqn) -> (usize, usize) {
-    (map.hosts(target).filter(|host| !is_placeholder(&host.initiator)).count(), map.luns(target).count())
+    let hosts = map.hosts(target).filter(|host| !is_placeholder(&host.initiator)).count();
+    // A group without members has no mappings.
+    let empty = map.groups(target).filter(|group| map.members(target, &group.name).next().is_none());
+    (hosts, map.luns(target).count() + empty.map(|group| group.luns.len()).sum::<usize>())
 }
 
 /// Removes a target that has no hosts and no LUNs.
@@ -357,10 +349,13 @@ pub(super) fn remove(map: &LusMap, origin: &Origin, target: &Iqn) -> Result<Chan
 /// created, so the target, which must be empty, is removed and recreated.
 ///
 /// # Errors
-/// [`Refusal::TargetDiffers`] if the target has hosts or LUNs.
+/// [`Refusal::TargetDiffers`] if the target has hosts, host groups or LUNs.
 pub(super) fn set_access(map: &LusMap, origin: &Origin, target: &Iqn, open: bool) -> Result<Change, Refusal> {
     let found = map.target(target).ok_or_else(|| Refusal::NoSuchTarget(target.clone()))?;
-    if found.open == open || count_hosts_and_luns(map, target) != (0, 0) {
+    if found.open == open
+        || count_hosts_and_luns(map, target) != (0, 0)
+        || map.groups(target).next().is_some()
+    {
         return change::target::create(map, origin, target, open);
     }
     let intents: [Intent<'_>; 3] = [

@@ -53,23 +53,27 @@ pub(super) fn parts(path: &str) -> Result<Vec<String>> {
 
 /// The fields of a request's query string and form body.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Fields(Vec<(String, String)>);
+pub(super) struct Fields {
+    pairs: Vec<(String, String)>,
+    /// Whether Cinder's driver sent the request.
+    pub(super) is_from_cinder: bool,
+}
 
 impl Fields {
     /// Parses the query string and the form body. Query fields take precedence.
     pub(super) fn new(query: &str, form: &[u8]) -> Self {
         let pairs = |raw| form_urlencoded::parse(raw).into_owned();
-        Self(pairs(query.as_bytes()).chain(pairs(form)).collect())
+        Self { pairs: pairs(query.as_bytes()).chain(pairs(form)).collect(), is_from_cinder: false }
     }
 
     /// Gives a field the value that applies if the request has none.
     pub(super) fn set_default(&mut self, name: &str, value: &str) {
-        self.0.push((name.to_owned(), value.to_owned()));
+        self.pairs.push((name.to_owned(), value.to_owned()));
     }
 
     /// The value of a field, or `None` if the field is missing.
     pub(super) fn text(&self, name: &str) -> Option<&str> {
-        self.0.iter().find(|(field, _)| field == name).map(|(_, value)| value.as_str())
+        self.pairs.iter().find(|(field, _)| field == name).map(|(_, value)| value.as_str())
     }
 
     /// The value of a field, or `None` if the field is missing or empty.
@@ -186,7 +190,9 @@ mod tests {
 
     #[test]
     fn request_with_tuning_settings_or_invalid_json_in_its_controls_field_is_rejected() {
-        let controls = |text: &str| Fields(vec![("controls".into(), text.into())]).reject_controls();
+        let controls = |text: &str| {
+            Fields { pairs: vec![("controls".into(), text.into())], is_from_cinder: false }.reject_controls()
+        };
         assert!(
             controls("").is_ok() && controls("{}").is_ok() && Fields::default().reject_controls().is_ok()
         );

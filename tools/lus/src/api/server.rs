@@ -30,7 +30,7 @@ use super::limit::{Dependency, RADOS_REQUESTS_MAX, RequestLimiter};
 use super::request::{Fields, Method, parts};
 use super::response::ApiResponse;
 use super::{cinder, gwcli};
-use crate::cli::error::{Failure, Result};
+use crate::cli::error::{Failure, Kind, Result};
 use crate::cli::output::print_stderr;
 use crate::cli::text;
 use crate::cluster::session::Session;
@@ -208,17 +208,15 @@ async fn handle_request(
         Ok(taken) => taken,
         Err(answer) => return answer,
     };
+    fields.is_from_cinder = is_cinder;
     if is_cinder && shared.reuse_luns {
         fields.set_default(cinder::REUSE_LUNS, "true");
     }
     // Run in a separate task, so that a broken connection cannot cancel a change halfway.
     let work = tokio::spawn(async move {
-        let mut answer = execute(&shared, &routed, &fields, peer, is_cinder).await;
+        let mut answer = execute(&shared, &routed, &fields, peer).await;
         if is_gwcli && routed.method == Method::Get && answer.status == StatusCode::OK {
             gwcli::adapt(routed.call, &mut answer.json);
-        }
-        if answer.status == StatusCode::SERVICE_UNAVAILABLE {
-            shared.fenced.notify_one();
         }
         drop(slot);
         answer
@@ -314,25 +312,30 @@ async fn discard_body(body: &mut Incoming) {
 
 /// Executes a request once the concurrency limiter admits it, and logs it unless it is a GET. Forms are never logged,
 /// because they contain secrets.
-async fn execute(
-    shared: &Shared,
-    routed: &RoutedRequest,
-    fields: &Fields,
-    peer: IpAddr,
-    is_cinder: bool,
-) -> ApiResponse {
+async fn execute(shared: &Shared, routed: &RoutedRequest, fields: &Fields, peer: IpAddr) -> ApiResponse {
     let answer = match shared.limiter.acquire(routed.dependency(), QUEUE_TIMEOUT).await {
         Ok(_turn) => {
             if routed.dependency() != Dependency::Nothing {
                 shared.session.follow_restore().await;
             }
-            let session = Arc::new(shared.session.for_request(super::side_effects::guard(fields, is_cinder)));
+            let session = Arc::new(shared.session.for_request(super::side_effects::guard(fields)));
             let done = routed.execute(&session, fields).await;
-            if done.is_ok() && routed.method == Method::Delete {
+            if done.as_ref().is_err_and(|failure| failure.errno == lusd_ceph::Errno::ESHUTDOWN) {
+                shared.fenced.notify_one();
+            }
+            let has_ended = done.as_ref().err().is_none_or(|failure| failure.kind == Kind::Absent);
+            // A client that repeats a revocation finds nothing to change.
+            let revokes = routed.method == Method::Delete
+                || matches!(fields.non_empty("action"), Some("remove" | "enable_acl"));
+            if has_ended && revokes {
                 session.confirm_earlier_changes().await;
             }
-            let answer = done.unwrap_or_else(|failure| ApiResponse::failed(routed.method, &failure));
-            answer.with_warning(session.unconfirmed_warning())
+            let mut answer = done.unwrap_or_else(|failure| ApiResponse::failed(routed.method, &failure));
+            let warning = session.unconfirmed_warning();
+            if has_ended && warning.is_some() {
+                answer.status = StatusCode::SERVICE_UNAVAILABLE;
+            }
+            answer.with_warning(warning)
         }
         Err(refused) => refused,
     };

@@ -8,7 +8,7 @@ use super::gateway::{GATEWAY, ip_list};
 use super::info::iqn;
 use super::request::{Fields, Method};
 use super::response::ApiResponse;
-use super::{cinder, disks, mappings};
+use super::{cinder, disks, mappings, side_effects};
 use crate::access::auth::purge_credentials;
 use crate::access::lun::quarantine_logins;
 use crate::access::target::{TargetCommand, no_such_target};
@@ -88,6 +88,7 @@ pub(super) async fn lun(
     let target = iqn(target)?;
     let (disk, note) = disks::named_by(session, method, fields).await?;
     if method == Method::Delete {
+        side_effects::check_disk_is_unused(session, &target, &disk, fields).await?;
         let changed =
             session.change(|map, origin| mappings::remove_from_target(map, origin, &target, &disk)).await?;
         return Ok(ApiResponse::from(changed.into_reply()).with_warning(note));

@@ -18,7 +18,7 @@ pub(crate) enum Risk {
     WithdrawnKeys,
     /// Hosts lose a disk or a portal that they use, or are locked out
     Disruption,
-    /// Snapshots or a RAM disk are destroyed, or a restore cannot tell which LUNs hosts still use
+    /// Snapshots, a RAM disk, or secrets and keys are destroyed, or a restore cannot tell which LUNs hosts still use
     DataLoss,
     /// The file looks truncated, or has a name or address that is probably a mistake
     SuspectInput,

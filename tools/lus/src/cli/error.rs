@@ -133,12 +133,19 @@ impl From<SecretsError> for Failure {
 
 /// Converts a rejected map change into a command failure, and appends the remedy, such as the flag that overrides the
 /// check.
+impl From<lus_map::InvalidName> for Failure {
+    fn from(error: lus_map::InvalidName) -> Self {
+        Self::invalid(error.to_string())
+    }
+}
+
 impl From<Refusal> for Failure {
     fn from(refusal: Refusal) -> Self {
         let hint = match &refusal {
             Refusal::TargetInUse { .. } | Refusal::HostInUse { .. } | Refusal::LuInUse { .. } => {
                 "; pass --yes-i-really-mean-it to remove them as well".to_owned()
             }
+            Refusal::GroupInUse { .. } => "; to remove it anyway, pass --yes-i-really-mean-it".to_owned(),
             Refusal::Unfenced { id, .. } => format!(
                 ": they may still write; they are fenced when lus.{id} next starts or when another daemon takes \
                  over one of their logical units; pass --yes-i-really-mean-it to forget them"

@@ -49,8 +49,8 @@ pub(crate) struct Global {
     /// for api, top and events --follow]
     #[arg(long, value_name = "SECONDS", global = true, env = "LUS_CEPH_TIMEOUT")]
     pub(crate) ceph_timeout: Option<u32>,
-    /// Fail with EAGAIN unless all daemons acknowledge that they enforce the revoked access and the changed secrets; the
-    /// change itself stays
+    /// Fail with EAGAIN unless all daemons acknowledge that they enforce every revocation and secret, also those of earlier
+    /// commands
     #[arg(long, global = true)]
     pub(crate) require_ack: bool,
     /// Pool that holds the LUS map (the gateway configuration)

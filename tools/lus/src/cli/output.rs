@@ -95,10 +95,12 @@ impl Reply {
         self
     }
 
-    /// Makes the command fail after printing its data. Used by checks whose exit code scripts test.
+    /// Makes the command fail after printing its data. Used by checks whose exit code scripts test. An earlier failure
+    /// becomes a note.
     #[must_use]
-    pub(crate) fn with_failure(self, refusal: Failure) -> Self {
-        Self { refusal: Some(refusal), ..self }
+    pub(crate) fn with_failure(mut self, refusal: Failure) -> Self {
+        self.notes.extend(self.refusal.replace(refusal).map(|earlier| earlier.message));
+        self
     }
 
     /// Converts the reply into the command's final result.

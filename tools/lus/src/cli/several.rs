@@ -24,6 +24,7 @@ use crate::cli::output::{Format, Reply, first_few, print_stderr};
 use crate::cli::spelling::{self, Line};
 use crate::cli::text;
 use crate::cli::usage::{UsageOutput, render_error};
+use crate::cluster::unconfirmed::HAS_WAITED;
 
 /// The commands that take several hosts as their argument `initiator`.
 const OF_HOSTS: &[&str] = &[
@@ -263,13 +264,16 @@ impl Lines {
             Err(failure) => return Ok(fail(&failure)),
         };
         let (mut first_code, mut not_done, mut is_stopped) = (None, Vec::new(), false);
+        let mut has_waited = false;
         for (label, words) in &self.each {
             if !is_stopped {
                 if self.needs_headings(&matches) {
                     // The line itself fails if stdout is closed.
                     let _ = Reply::text(format!("# {label}\n")).print(Format::Plain);
                 }
-                let Err(code) = run_line(words, input.as_deref()) else { continue };
+                let Err(code) = run_line(words, input.as_deref(), has_waited) else { continue };
+                // The later hosts must not keep their access for a minute each.
+                has_waited |= code == Errno::EAGAIN.raw();
                 first_code.get_or_insert(code);
                 is_stopped = [Errno::ETIMEDOUT, Errno::EINTR].iter().any(|errno| errno.raw() == code);
             }
@@ -298,9 +302,10 @@ fn succeeds_silently(arguments: &[OsString]) -> bool {
 }
 
 /// Runs one line with this program, and gives it `input` as its `--in-file`. The error is its exit code.
-fn run_line(words: &[OsString], input: Option<&[u8]>) -> Result<(), i32> {
+fn run_line(words: &[OsString], input: Option<&[u8]>, has_waited: bool) -> Result<(), i32> {
     let status = std::env::current_exe().and_then(|lus| {
         let mut command = std::process::Command::new(lus);
+        command.envs(has_waited.then_some((HAS_WAITED, "1")));
         let Some(input) = input else { return command.args(&words[1..]).status() };
         let mut child = command.args(&reading_stdin(words)[1..]).stdin(Stdio::piped()).spawn()?;
         // A line that fails before it reads reports that itself.

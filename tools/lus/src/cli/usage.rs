@@ -349,7 +349,7 @@ mod tests {
             invalid("lu create rbd/x 10X --wwn 1"),
             "Invalid command: invalid size '10X': the units are B, K, M, G, T, P and E, or KiB and so on: powers of 1024, as for rbd\n\
              lu create <lu>... <size> [--block-size 512|4096] [--physical-block-size 512|4096|16384|65536] [--wwn <hex>] \
-             [--serial <text>] [--vendor <text>] [--product <text>] [--read-only] [--detect-zeroes] [--object-size <size>] [--data-pool <pool>] [--like <lu>] [--fail-if-exists] :  \
+             [--serial <text>] [--vendor <text>] [--product <text>] [--read-only] [--detect-zeroes] [--object-size <size>] [--data-pool <pool>] [--like <lu>] [--fail-if-exists] [--if-not-exists] :  \
              create an RBD image and add it as a logical unit\nError EINVAL: invalid command\n"
         );
         assert_eq!(
@@ -370,7 +370,7 @@ mod tests {
                        target ls\n\
                        target info <target>\n\
                        target rm <target> [--yes-i-really-mean-it] [--if-exists]\n\
-                       target allow <target> [<networks>...] [--off]\n\
+                       target allow <target> [<networks>...] [--off] [--yes-i-really-mean-it]\n\
                        target copy <target> on|off\n\
                        target auth set <target> [--chap-name <name>] [--in-file <file>] [--mutual] [--mutual-name <name>] [--no-mutual] [--yes-i-really-mean-it]\n\
                        target auth rm <target> [--if-exists]\n\

@@ -1,7 +1,7 @@
 //! Commits one change of the map, and keeps track of the restrictions that it removes or ends.
 //!
 //! ```text
-//!   compare the access ─► for the REST API: reinstate, or refuse ─► remember removals ─► note the LUNs ─► commit ─► forget returns
+//!   compare the access ─► reinstate, or refuse ─► remember removals ─► note the LUNs ─► commit ─► forget returns
 //! ```
 //!
 //! The remembered restrictions are read after the map, and written before it. A change that commits has therefore seen
@@ -22,7 +22,7 @@ use lusd_ceph::Errno;
 
 use super::session::Session;
 use super::stored_chap::uses_stored_chap;
-use super::{begun_luns, dropped, ended_luns, protection};
+use super::{begun_luns, ended_luns, protection};
 use crate::access::auth;
 use crate::cli::error::{Failure, Result};
 use crate::cli::output::{count, first_few, print_stderr};
@@ -35,21 +35,24 @@ const BACKOFF_STEP: Duration = Duration::from_millis(2);
 /// How a session treats a change that ends a restriction.
 #[derive(Clone, Copy)]
 pub(crate) enum OnEnd {
-    /// The message names the restriction.
+    /// The message names the restriction, also a remembered one. This suits a command that states the rules that it wants.
     Name,
-    /// A returning host or disk gets it back.
-    Reinstate(ApiGuard),
+    /// A returning entry gets its restrictions back, or the change is refused. The message names any other that ends.
+    Reinstate,
+    /// Like `Reinstate`, for a request of the REST API. The function decides on all restrictions that still end.
+    Request(fn(&[Ended]) -> Result<()>),
     /// The change removes a disk whose image is deleted. That disk cannot return, so nothing is remembered.
     Forget,
 }
 
-/// How a request of the REST API treats the restrictions that do not return.
-#[derive(Clone, Copy)]
-pub(crate) struct ApiGuard {
-    /// Can refuse the change for the restrictions that still end.
-    pub(crate) check: fn(&[Ended]) -> Result<()>,
-    /// Whether the request may be one step of an edit, so that health warns of the restrictions that the edit drops.
-    pub(crate) may_be_edit: bool,
+impl OnEnd {
+    fn reinstates(self) -> bool {
+        matches!(self, Self::Reinstate | Self::Request(_))
+    }
+
+    fn is_request(self) -> bool {
+        matches!(self, Self::Request(_))
+    }
 }
 
 /// Commits the change that `intent` makes of the latest map. Also returns that map.
@@ -85,7 +88,7 @@ struct Attempt<'a> {
     before: &'a LusMap,
     increment: Increment,
     notes: Vec<String>,
-    /// The failures to remember restrictions, and the guesses about renamed targets.
+    /// The failures to remember restrictions and to note ended LUNs.
     warnings: Vec<String>,
 }
 
@@ -101,12 +104,12 @@ impl Attempt<'_> {
         let mut remembered = stored.clone().unwrap_or_default();
         let (old, mut after) = (Access::new(self.before, secrets.as_ref()), self.after()?);
         let mut ends = ended(&old, &Access::new(&after, secrets.as_ref()), &remembered);
-        if let (OnEnd::Reinstate(ApiGuard { check, .. }), false) = (on_end, ends.is_empty()) {
-            ends = self.reinstate(&old, secrets.as_ref(), &remembered, &ends, check).await?;
+        if on_end.reinstates() && !ends.is_empty() {
+            ends = self.reinstate(&old, secrets.as_ref(), &remembered, &ends, on_end).await?;
             after = self.after()?;
         }
         // This also covers a request that is repeated after it has stored a secret.
-        if matches!(on_end, OnEnd::Reinstate(_))
+        if on_end.reinstates()
             && secrets.as_ref().is_some_and(|stored| uses_stored_chap(stored, self.before, &after))
         {
             self.session.await_secrets_on_old_daemons(self.before).await?;
@@ -114,17 +117,8 @@ impl Attempt<'_> {
         self.lock_placeholders().await?;
         self.notes.extend(protection::warning(&ends, self.before, &after));
         let new = Access::new(&after, secrets.as_ref());
-        let mut notices = Vec::new();
-        if matches!(on_end, OnEnd::Reinstate(ApiGuard { may_be_edit: true, .. })) {
-            notices = dropped::of_removals(self.before, &after);
-            let replaced = remembered.note_replacements(&old, &new, self.increment.origin.when);
-            notices.extend(replaced.iter().map(|end| dropped::of_guess(end, &after)));
-        }
         if let Some(stored) = stored {
             let evicted = remembered.add_removals(&old, &new, self.increment.origin.when);
-            if matches!(on_end, OnEnd::Reinstate(_)) {
-                remembered.add_possible_renames(&old, &new, self.increment.origin.when);
-            }
             // Rules from an outdated map must not replace those that a later removal has stored.
             if remembered != stored {
                 if store.epoch().await? != self.before.epoch() {
@@ -141,7 +135,6 @@ impl Attempt<'_> {
                 }
             }
         }
-        self.notes.extend(dropped::store_or_log(self.session, &notices).await);
         let luns = NoteChanges::between(self.before, &after);
         self.note_ended_luns(&after, &luns.ended, unnoted).await?;
         begun_luns::write(self.session, &after, luns.begun_or_moved()).await?;
@@ -153,17 +146,16 @@ impl Attempt<'_> {
         };
         ended_luns::remove(self.session, &after, &luns.begun).await;
         let mut left = remembered.clone();
-        self.warnings
-            .extend(left.drop_returns(&old, &new, remembered.version).iter().map(protection::inherited));
+        left.drop_returns(&old, &new, remembered.version);
         if left != remembered
             && let Err(error) =
-                store.edit_remembered(|it| drop(it.drop_returns(&old, &new, remembered.version))).await
+                store.edit_remembered(|it| it.drop_returns(&old, &new, remembered.version)).await
         {
             self.warnings.push(format!("the remembered restrictions were not updated: {error}"));
         }
         // Commands that commit in batches, such as `lus apply`, do not show the message of each change.
         self.warnings.iter().for_each(print_stderr);
-        if matches!(on_end, OnEnd::Reinstate(_)) {
+        if on_end.is_request() {
             self.notes.append(&mut self.warnings);
         }
         Ok(Some(Updated { map: done.map, message: self.notes.join("; "), notified: Some(done.notified) }))
@@ -218,8 +210,10 @@ impl Attempt<'_> {
         }
         let (secrets, remembered) =
             tokio::join!(self.session.secrets_if_permitted(), self.session.remembered());
-        if matches!(on_end, OnEnd::Reinstate(_)) && adds_entries(self.before, &self.after()?) {
-            return Ok((secrets?, Some(remembered?)));
+        if on_end.reinstates() && adds_entries(self.before, &self.after()?) {
+            // Without the secrets, `lus` fails only if a need for a key returns.
+            let secrets = if on_end.is_request() { secrets? } else { secrets.ok().flatten() };
+            return Ok((secrets, Some(remembered?)));
         }
         let failure = remembered.as_ref().err().or(secrets.as_ref().err());
         self.warnings.extend(failure.map(|it| format!("restrictions may not be remembered: {}", it.message)));
@@ -247,14 +241,14 @@ impl Attempt<'_> {
     }
 
     /// Adds the restrictions among `ends` that can return to the increment, and sets random keys where some are needed.
-    /// Returns the others, which have passed `check`.
+    /// Returns the others, unless `on_end` refuses them.
     async fn reinstate(
         &mut self,
         old: &Access<'_>,
         secrets: Option<&Secrets>,
         remembered: &Remembered,
         ends: &[Ended],
-        check: fn(&[Ended]) -> Result<()>,
+        on_end: OnEnd,
     ) -> Result<Vec<Ended>> {
         let kept = reinstate((old, &Access::new(&self.after()?, secrets)), &self.increment, ends)?;
         if let Change::Make { increment, .. } = kept.change {
@@ -262,26 +256,40 @@ impl Attempt<'_> {
         }
         let mut keys = Vec::new();
         for subject in kept.keys {
-            let chap = auth::random_chap(self.session, &subject)?;
+            let random = auth::random_chap(self.session, &subject)?;
+            // Cinder reads the random secret, and passes it to its node.
+            let chap = if on_end.is_request() { random } else { Chap::lock(random.initiator) };
             keys.push((subject, Some(chap)));
         }
         let with_keys = |stored: &Secrets| with_unset(stored, &keys);
         let next = with_keys(secrets.unwrap_or(&Secrets::new(Default::default())))?;
         let left = ended(old, &Access::new(&self.after()?, next.as_ref().or(secrets)), remembered);
-        check(&left).map_err(|failure| {
-            Failure::new(failure.errno, failure.message + &protection::ways_out(&left, self.before))
+        let checked = if let OnEnd::Request(check) = on_end { check(&left) } else { refuse_returns(&left) };
+        checked.map_err(|failure| {
+            Failure::new(failure.errno, failure.message + &protection::commands_to_forget(&left))
         })?;
-        let guessed = left.iter().filter(|it| it.is_guessed && !it.is_covered);
-        let notices = Vec::from_iter(guessed.map(|end| dropped::of_guess(end, self.before)));
-        dropped::require_stored(self.session, &notices).await?;
-        self.notes.extend(protection::kept(ends.iter().filter(|it| !left.contains(it)), &self.after()?));
+        self.notes.extend(protection::kept(ends.iter().filter(|it| !left.contains(it))));
         if next.is_some() {
-            self.session.change_secrets(with_keys).await?;
+            self.session.change_secrets(with_keys).await.map_err(|failure| {
+                let why = format!("cannot restore the need for a secret or key: {}", failure.message);
+                Failure::new(failure.errno, why)
+            })?;
             self.session.await_secrets_on_old_daemons(self.before).await?;
-            self.notes.push("the secret is random until you set or remove it".to_owned());
+            let note = match on_end.is_request() {
+                true => "the secret is random until you set or remove it",
+                false => "logins are refused until you run 'auth set' or 'auth rm' of lus host or lus target",
+            };
+            self.notes.push(note.to_owned());
         }
         Ok(left)
     }
+}
+
+/// Fails if any of the `ended` restrictions is a remembered one, which then could not return.
+fn refuse_returns(ended: &[Ended]) -> Result<()> {
+    let heading = "the command would end remembered restrictions, which cannot return in this place";
+    let list = protection::list_ended(heading, ended.iter().filter(|it| it.is_return));
+    list.map_or(Ok(()), |text| Err(Failure::new(Errno::EPERM, text)))
 }
 
 /// Adds those of `keys` whose subjects have none. Returns `None` if all have one.
@@ -319,7 +327,7 @@ fn unstored_warning(
     let lost = Vec::from_iter(new.flat_map(|(entry, it)| it.rules.restrictions().map(move |it| (entry, it))));
     let names = first_few(lost.iter().map(|(entry, it)| format!("the {it} of {entry}")));
     let warning = format!("cannot remember {names}: {error}");
-    if matches!(on_end, OnEnd::Reinstate(_)) && lost.iter().any(|(_, it)| *it != Restriction::Key) {
+    if on_end.is_request() && lost.iter().any(|(_, it)| *it != Restriction::Key) {
         let advice = "; the removal is refused, because adding the host or disk again would widen access. Repeat it when \
                       the pool accepts writes, or make it with lus";
         return Err(Failure::new(Errno::from_raw(error.errno()), warning + advice));

@@ -129,6 +129,7 @@ fn check_hazard(spec: &ImageSpec, chain: &Chain) -> Result<()> {
 /// # Errors
 /// EEXIST, with the command that adds the existing image.
 pub(crate) async fn create(pool: &Pool, spec: &ImageSpec, size: Size, options: CreateOptions) -> Result<()> {
+    lus_map::check_new_name("image name", spec.image())?;
     // A pool can override the cluster's defaults, so this only explains a refusal.
     let too_large = check_new_size(pool.cluster(), spec, size, &options).err();
     let (data_pool, given) = (options.data_pool.clone(), options.features);

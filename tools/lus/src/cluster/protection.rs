@@ -1,16 +1,13 @@
 //! Names the protections that a change of the map ends: [restrictions of access](lus_map::access), and snapshot schedules.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::mem::discriminant;
 
 use lus_map::access::Ended;
-use lus_map::{Iqn, LusMap, SnapshotScope, command};
+use lus_map::{LusMap, SnapshotScope, command};
 
 use crate::cli::output::first_few;
-
-/// Maximum number of commands that one piece of advice lists.
-const COMMANDS_MAX: usize = 32;
 
 /// Lists `widenings` below `heading`, one in each line. The list is never cut, because the user confirms all of it.
 pub(crate) fn list(heading: &str, widenings: impl IntoIterator<Item = impl Display>) -> Option<String> {
@@ -23,50 +20,24 @@ pub(crate) fn list_ended<'a>(heading: &str, ended: impl IntoIterator<Item = &'a 
     list(heading, ended.into_iter().filter(|it| it.widens()).map(|it| format!("ends {it}")))
 }
 
-/// Names the restrictions that return with their host or disk, and says how to lift those that come from another target.
-pub(crate) fn kept<'a>(returned: impl IntoIterator<Item = &'a Ended>, map: &LusMap) -> Option<String> {
-    let returned = Vec::from_iter(returned);
-    let guessed = returned.iter().filter(|it| it.crosses_targets());
-    let undo = commands(
-        "this counts as a rename of the target; if the two targets are unrelated, run",
-        guessed.filter_map(|it| it.command_to_lift(map)).collect(),
-    );
-    let names = returned.iter().map(ToString::to_string);
-    (!returned.is_empty()).then(|| format!("this keeps {}{undo}", first_few(names)))
+/// Names the restrictions that return with their host or disk.
+pub(crate) fn kept<'a>(returned: impl IntoIterator<Item = &'a Ended>) -> Option<String> {
+    let names = Vec::from_iter(returned.into_iter().map(ToString::to_string));
+    (!names.is_empty()).then(|| format!("this keeps {}", first_few(names.into_iter())))
 }
 
-/// Says that the target `new` has taken over the remembered restrictions of the removed target `old`.
-pub(crate) fn inherited((old, new): &(Iqn, Iqn)) -> String {
-    format!(
-        "target '{new}' counts as the new name of '{old}', so its other hosts and disks get their restrictions back \
-         if they return here; if the two targets are unrelated: {}",
-        command!("lus restriction rm --target {}", new)
-    )
-}
-
-/// The lines with the commands that set the `ended` restrictions of other targets, as far as `map` can take them.
-pub(crate) fn commands_to_set<'a>(ended: impl IntoIterator<Item = &'a Ended>, map: &LusMap) -> String {
-    // A command replaces a rule. The host's own rule comes after its target's, and so stays.
-    let foreign = ended.into_iter().filter(|it| it.crosses_targets() && !it.is_covered);
-    let rules = BTreeMap::from_iter(
-        foreign.filter_map(|it| Some((it.command_to_lift(map), it.command_to_set(map)?))),
-    );
-    commands("if the restrictions of the other target should apply, run", rules.into_values().collect())
-}
-
-/// The lines with the commands that resolve a refusal for the `ended` restrictions of other targets.
-pub(crate) fn ways_out(ended: &[Ended], map: &LusMap) -> String {
-    let foreign = || ended.iter().filter(|it| it.widens() && it.crosses_targets());
-    let removed = foreign().filter_map(|it| it.entry.target()).filter(|target| map.target(target).is_none());
-    let forget = removed.map(|target| command!("lus restriction rm --target {}", target));
-    commands_to_set(foreign(), map) + &commands("if the removed target is unrelated, run", forget.collect())
-}
-
-/// Like [`list`], but begins on a new line, is cut, and is empty without any command.
-fn commands(heading: &str, commands: BTreeSet<String>) -> String {
-    let more = commands.len().saturating_sub(COMMANDS_MAX);
-    let more = (more > 0).then(|| format!("# and {more} more of this kind"));
-    list(&format!("\n{heading}"), commands.into_iter().take(COMMANDS_MAX).chain(more)).unwrap_or_default()
+/// The lines with the commands that forget the remembered restrictions among `ended`. Empty if none of those widens access.
+pub(crate) fn commands_to_forget(ended: &[Ended]) -> String {
+    let forget = |Ended { entry, .. }: &Ended| {
+        let options = [
+            entry.target().map(|target| command!(" --target {}", target)),
+            entry.host().map(|host| command!(" --host {}", host)),
+            entry.disk().map(|disk| command!(" --lu {}", disk.name)),
+        ];
+        format!("lus restriction rm{}", String::from_iter(options.into_iter().flatten()))
+    };
+    let commands = BTreeSet::from_iter(ended.iter().filter(|it| it.is_return && it.widens()).map(forget));
+    list("\nto forget the remembered restrictions, run", commands).unwrap_or_default()
 }
 
 /// Describes the restrictions `ended`, and the schedules that `before` has and `after` lacks. Long lists are cut for
@@ -85,7 +56,7 @@ pub(crate) fn warning(ended: &[Ended], before: &LusMap, after: &LusMap) -> Optio
     lost.push(schedules(before, after));
     let lost =
         Vec::from_iter(lost.into_iter().filter(|it| !it.is_empty()).map(|it| first_few(it.into_iter())));
-    (!lost.is_empty()).then(|| format!("this ends {}{}", lost.join(", "), commands_to_set(ended, after)))
+    (!lost.is_empty()).then(|| format!("this ends {}", lost.join(", ")))
 }
 
 fn schedules(before: &LusMap, after: &LusMap) -> BTreeSet<String> {

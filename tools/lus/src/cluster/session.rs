@@ -4,14 +4,13 @@ mod logins;
 mod records;
 mod secrets;
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use lus_map::access::{REMEMBERED_OBJECT, Remembered, revoked_lus};
 use lus_map::ok_to_stop::UnresponsiveDaemons;
 use lus_map::operation::Operation;
-use lus_map::{Change, ClientAddr, Epoch, Increment, InstanceKey, Lease, LusMap, Origin, Refusal, Timestamp};
+use lus_map::{Change, ClientAddr, Epoch, Increment, Lease, LusMap, Origin, Refusal, Timestamp};
 use lus_map_store::{MapStore, NotifyOutcome, RecordStore, StoreError};
 use lusd_ceph::{Cluster, ClusterOptions, Errno, KeySource};
 use parking_lot::Mutex;
@@ -28,6 +27,9 @@ pub(crate) const WAIT_NOTICE: Duration = Duration::from_secs(10);
 
 /// Timeout for best-effort monitor and manager commands, whose result the caller can do without.
 const MANAGER_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// How long a repeated command line counts as the retry of one that has died. A later one may be a script's next run.
+const RETRY_AGE_MAX: Duration = Duration::from_secs(600);
 
 const RESTORE_ADVICE: &str = "restore a backup with: lus map restore FILE";
 
@@ -66,6 +68,8 @@ pub(crate) struct Claimed {
     /// True if an earlier attempt at this operation was interrupted and its RADOS client blocklisted. That attempt may
     /// already have done the work.
     pub(crate) is_repeated: bool,
+    /// True if the operation has replaced the record of the same command line, whose process has died.
+    pub(crate) is_resumed: bool,
 }
 
 /// The result of loading the LUS map.
@@ -141,7 +145,7 @@ impl Session {
                     options: options(global),
                     claimed: None,
                     unconfirmed: Arc::default(),
-                    on_end: OnEnd::Name,
+                    on_end: OnEnd::Reinstate,
                     commit_turn: Arc::new(tokio::sync::Semaphore::new(1)),
                 })
             }
@@ -227,6 +231,17 @@ impl Session {
     /// Whether this command has made an earlier attempt, which was fenced and may have done the work.
     pub(crate) fn is_repeated(&self) -> bool {
         self.claimed.as_ref().is_some_and(|claimed| claimed.is_repeated)
+    }
+
+    /// Notes that this command resumes one that has died.
+    pub(crate) fn mark_resumed(&mut self) {
+        self.claimed.iter_mut().for_each(|claimed| claimed.is_resumed = true);
+    }
+
+    /// Whether a snapshot or clone from the time `created` counts as this command's own.
+    pub(crate) fn has_made(&self, created: Timestamp) -> bool {
+        let is_recent = created.distance(self.now()) < RETRY_AGE_MAX;
+        self.claimed.as_ref().is_some_and(|claimed| claimed.is_repeated || (claimed.is_resumed && is_recent))
     }
 
     /// The options that the client was created with.
@@ -355,16 +370,18 @@ impl Session {
         // change only on their next poll.
         let confirmed = async {
             if revoked_lus(&before, &map, &before.diff(&map)).is_some() {
-                self.confirm(map.epoch(), &map, BTreeSet::new()).await;
+                self.confirm(map.epoch(), &map).await;
             }
         };
         let (acks, ()) = tokio::join!(updated.wait_for_watchers(), confirmed);
         Ok(ChangeOutcome { map, message, modified, acks: acks.into() })
     }
 
-    /// Waits for the daemons as [`MapStore::confirm`] does, and notes those that have not confirmed.
-    pub(crate) async fn confirm(&self, first: Epoch, map: &LusMap, alive: BTreeSet<InstanceKey>) {
-        let daemons = waiting("the daemons", self.store.confirm(first, map, alive)).await;
+    /// Waits for the daemons as [`MapStore::confirm`] does, and notes those that have not confirmed. A command
+    /// waits in vain for a daemon only once.
+    pub(crate) async fn confirm(&self, first: Epoch, map: &LusMap) {
+        let given_up = self.unconfirmed.lock().given_up(map);
+        let daemons = waiting("the daemons", self.store.confirm(first, map, &given_up)).await;
         self.unconfirmed.lock().record_map(daemons);
     }
 
@@ -374,7 +391,7 @@ impl Session {
         if !self.unconfirmed.lock().has_asked()
             && let Ok(Some(map)) = self.map_if_any().await
         {
-            self.confirm(Epoch(0), &map, BTreeSet::new()).await;
+            self.confirm(Epoch(0), &map).await;
         }
     }
 
@@ -386,12 +403,9 @@ impl Session {
         self.follow_restore().await;
         let Some(map) = self.map_if_any().await? else { return Ok(()) };
         *self.unconfirmed.lock() = Unconfirmed::default();
-        self.confirm(Epoch(0), &map, BTreeSet::new()).await;
+        self.confirm(Epoch(0), &map).await;
         if self.secrets_if_permitted().await?.is_some() {
-            let reply = self.secret_store().await?.notify().await;
-            let daemons =
-                waiting("the daemons", self.store.confirm_secrets(&*self.map().await?, &reply)).await;
-            self.unconfirmed.lock().record_secrets(daemons);
+            self.record_confirmations(self.secret_store().await?.notify().await).await;
         }
         Ok(())
     }
@@ -410,9 +424,22 @@ impl Session {
         })
     }
 
+    /// Creates the object of the remembered restrictions, which a full pool would refuse later. Reports a failure.
+    pub(crate) async fn create_remembered(&self) {
+        if let Err(error) = self.store.create_remembered().await {
+            print_stderr(format_args!("restrictions may not be remembered: {error}"));
+        }
+    }
+
     /// Names the daemons that have not confirmed this session's changes, if there are any.
     pub(crate) fn unconfirmed_warning(&self) -> Option<String> {
         self.unconfirmed.lock().warning()
+    }
+
+    /// The failure of a command or request whose changes a daemon has not confirmed.
+    pub(crate) fn unconfirmed_failure(&self) -> Option<Failure> {
+        let advice = "; the change is stored. If all daemons have crashed, start one. To ask again: lus status --require-ack";
+        Some(Failure::new(Errno::EAGAIN, self.unconfirmed_warning()? + advice))
     }
 
     /// Probes the daemons with a notify on the map, for at most a second. Returns the number of acknowledgements and

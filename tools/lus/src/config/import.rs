@@ -14,6 +14,7 @@ mod ceph_iscsi;
 mod ceph_nvmeof;
 mod credentials;
 mod existing;
+mod fields;
 mod includes;
 mod json;
 mod lio;
@@ -174,10 +175,10 @@ impl ImportArgs {
         let (limits, mut ends): (Vec<_>, Vec<_>) = ended(&before, &after, &session.remembered().await?)
             .into_iter()
             .partition(|it| is_returning_limit(&before, &after, it));
-        let mut warning = self.confirm(&ends, returning.flatten())?;
+        let mut warning = self.confirm(&plan, &ends, returning.flatten())?;
         ends.retain(|it| !it.restriction.denies());
         warning.extend(protection::warning(&ends, &map, &next));
-        warning.extend(protection::kept(&limits, &next));
+        warning.extend(protection::kept(&limits));
         let report = |reply| warning.iter().fold(add_notes(reply, &plan), Reply::note);
         let content = format!(
             "{}, {}, {}, {}",
@@ -219,11 +220,16 @@ impl ImportArgs {
         }))
     }
 
-    /// A file asks for its hosts and LUNs, but not for the end of a restriction that LUS has, or for the `returning` keys.
+    /// A file asks for its hosts and LUNs, but not for the end of a restriction that LUS has, for the `returning` keys,
+    /// or for a new image in the place of a deleted disk.
     /// Returns the warning for a confirmed import or a dry run.
-    fn confirm(&self, ended: &[Ended], returning: Option<String>) -> Result<Vec<String>> {
+    fn confirm(&self, plan: &Plan, ended: &[Ended], returning: Option<String>) -> Result<Vec<String>> {
         let mut risks = Findings::new(&self.confirmation);
         risks.add_if_any(Risk::WiderAccess, protection::list_ended("the import widens access", ended));
+        let successors = Vec::from_iter(plan.successors.iter().map(ImageSpec::to_string)).join(", ");
+        let why =
+            "these images would get the WWN and the hosts of a deleted disk, although they are not its image";
+        risks.add_if_any(Risk::WiderAccess, (!successors.is_empty()).then(|| format!("{why}: {successors}")));
         risks.add_if_any(Risk::WithdrawnKeys, returning);
         let mut notes = risks.messages();
         notes.extend(risks.needed_options().map(|it| format!("without --dry-run, this needs {it}")));
@@ -350,6 +356,9 @@ async fn prepare_lus(session: &Session, map: &LusMap, plan: &mut Plan) -> Result
             if let (None, Backend::Rbd { image_id, .. }) = (existing, &fit.backend) {
                 if let Some(why) = provenance.wwn_conflict(disk.wwn.as_str(), &pool, image_id).await? {
                     return Err(Failure::invalid(why));
+                }
+                if provenance.had_other_image(disk.wwn.as_str(), image_id) {
+                    plan.successors.push(spec.clone());
                 }
                 report_age(plan, &pool, &spec, image_id).await?;
                 if plan.uuids.contains_key(&spec) {

@@ -8,6 +8,7 @@ use lusd_ceph::Errno;
 
 use crate::cli::error::{Failure, Result};
 use crate::cli::output::{count, first_few, print_stderr};
+use crate::cluster::commit::OnEnd;
 use crate::cluster::session::{ChangeOutcome, Session, WAIT_NOTICE, waiting};
 
 /// How long apply waits for an unresponsive daemon before its first change. The leader normally marks one down sooner.
@@ -45,6 +46,7 @@ pub(super) async fn await_responsive_daemons(session: &Session) -> Result<()> {
 }
 
 /// Commits the change that `intent` makes with the logins of `targets`. Repeats it while only a report is missing.
+/// No remembered restriction returns, because the caller has compared its whole file with them.
 ///
 /// # Errors
 /// EAGAIN after [`REPORT_TIMEOUT`]; any other failure of the change.
@@ -65,7 +67,7 @@ pub(super) async fn change_when_reported(
                 }
             })
         };
-        let changed = session.change(attempt).await;
+        let changed = session.change_with(OnEnd::Name, attempt).await;
         match (changed, quarantine.get()) {
             (Err(_), Some(true)) if start.elapsed() < REPORT_TIMEOUT => {
                 if noticed.elapsed() >= WAIT_NOTICE {

@@ -3,6 +3,7 @@
 mod access;
 mod arrival;
 mod copies;
+mod daemon_copy;
 mod enable;
 mod file;
 mod groups;
@@ -28,6 +29,7 @@ use lus_map_store::StoreError;
 use lusd_ceph::Errno;
 use uuid::Uuid;
 
+use self::daemon_copy::DaemonCopy;
 use self::enable::EnableArgs;
 use self::images::resolve_images;
 use self::promote::PromoteArgs;
@@ -58,7 +60,7 @@ On the original cluster, daemons serve the logical units again within seconds, a
 changes made after the backup are lost. A disk that exists in both the current map and the backup keeps its current image name, and stays released or trashed if it is.
 
 The command lists the access that the backup adds, such as a host or a key that was removed since, and then needs --confirm wider-access. \
-If the map is lost, only the stored keys show such changes.
+If the map is lost, it compares with the copy that a running daemon still has. Without one, only the stored keys show such changes.
 
 If FILE.secrets is missing, hosts whose secrets the cluster no longer has are locked out until they get new ones.
 
@@ -94,6 +96,9 @@ pub(crate) struct BackupArgs {
     /// Write a timestamped file into the directory and keep only the last N backups
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
     keep: Option<u16>,
+    /// After a loss of the map, save the copy that a running daemon still has
+    #[arg(long)]
+    from_daemon: bool,
 }
 
 /// Arguments of `lus map restore`.
@@ -143,7 +148,13 @@ impl BackupArgs {
     async fn run(&self, session: &Session) -> Result<Reply> {
         reject_dash(&self.file, TWO_FILES)?;
         container::require_persistent(&self.file)?;
-        let (map, secrets) = secrets::read_with_map(session).await?;
+        let (map, secrets) = match self.from_daemon {
+            true => {
+                DaemonCopy::for_backup(session).await.map(|(map, secrets)| (map.into(), Some(secrets)))?
+            }
+            false => secrets::read_with_map(session).await?,
+        };
+        let secrets = secrets.filter(|secrets| secrets.count() > 0 || secrets.has_withdrawals());
         let map = omit_scratch_disks(&map);
         let backup = match &secrets {
             Some(secrets) => Backup::with_subjects(map.clone(), secrets),
@@ -222,7 +233,10 @@ impl RestoreArgs {
         let baseline = access::baseline(there, &backup);
         let mut risks = Findings::new(&self.confirmation);
         let mut warnings = self.add_risks(session, configured, backup.map(), &secrets, &mut risks).await?;
-        access::add_risks(session, fsid, baseline, &backup, &secrets, &mut risks).await?;
+        let is_outdated = baseline.is_some_and(|map| reported > Some(map.epoch()));
+        let was_lost = (baseline.is_none() || is_outdated) && backup.is_from_cluster(fsid);
+        let copy = if was_lost { DaemonCopy::find(session, Some(&backup), reported).await } else { None };
+        let epoch = copy.iter().fold(epoch, |epoch, copy| epoch.max(copy.map.epoch()));
         let there = RestoreDestination { fsid, map: there, epoch };
         let origin = store.origin();
         let restored = backup.restored(&there, &origin);
@@ -235,14 +249,15 @@ impl RestoreArgs {
         } else {
             (map, Vec::new())
         };
+        let baselines = access::Baselines { stored: baseline, copy: copy.as_ref().map(|copy| (copy, &map)) };
+        access::add_risks(session, fsid, baselines, &backup, &secrets, &mut risks).await?;
         risks.refusal("to restore it,").map_or(Ok(()), Err)?;
         warnings.extend(risks.messages());
-        let is_outdated = baseline.is_some_and(|map| reported > Some(map.epoch()));
-        let was_lost = (baseline.is_none() || is_outdated) && backup.is_from_cluster(fsid);
         if was_lost {
             warnings.extend(losses::lost_state(session, backup.map()).await);
         }
-        if baseline.is_none() && backup.is_from_cluster(fsid) && backup.map().targets().next().is_some() {
+        let has_compared = copy.as_ref().is_some_and(|copy| Some(copy.map.epoch()) >= reported);
+        if was_lost && !has_compared && backup.map().targets().next().is_some() {
             warnings.push(format!(
                 "there was no map to compare with: if you have revoked any access since {}, revoke it again",
                 backup.map().modified()
@@ -264,7 +279,6 @@ impl RestoreArgs {
         let (epoch, said) = (map.epoch(), summary(&map));
         warnings.extend(crate::access::host::registrations::changed_by_restore(there.map, &map));
         warnings.extend(access::remember(session, there.map, &backup, &map).await);
-        // A restore restarts the daemons. One that answers now is waited for, also while it has no watch.
         let alive: BTreeSet<_> =
             store.probe_daemons().await.map(|probe| probe.present.into_iter().collect()).unwrap_or_default();
         let has_daemons = reported.is_some() || !alive.is_empty();
@@ -287,11 +301,14 @@ impl RestoreArgs {
         // A daemon that misses the notify picks up the new map on its next poll.
         let _ = tokio::join!(
             notified.finished(),
-            session.confirm(epoch, &map, alive),
+            session.confirm(epoch, &map),
             ended_luns::remove(session, &map, &luns.begun)
         );
         if was_lost {
             kept.extend(losses::await_checked_luns(session, &map, has_daemons).await);
+        }
+        if copy.is_some() {
+            DaemonCopy::remove_all(session).await;
         }
         let mut reply = Reply::done(format!(
             "restored {said} from epoch {}; the map is now at epoch {epoch}",

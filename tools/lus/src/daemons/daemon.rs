@@ -11,9 +11,11 @@ use std::path::PathBuf;
 use clap::Subcommand;
 use lus_map::caps::PoolNamespace;
 use lus_map::{Backend, DaemonId, DaemonInstance, Flag, Location, LusMap, change};
+use lusd_ceph::Errno;
 use serde_json::json;
 
-use crate::cli::error::Result;
+use crate::access::impact;
+use crate::cli::error::{Failure, Result};
 use crate::cli::options::{Really, daemon_id};
 use crate::cli::output::{Reply, count};
 use crate::cli::table::{Align, Column, table_with_optional};
@@ -46,7 +48,7 @@ Examples:
 
 Marks the daemon out and moves all its logical units to other daemons at once. Each move is a planned \
 handover, so hosts with a path to the new owner see no errors. The command returns once the map is \
-updated; follow the moves with lus lu ls and lus events. RAM disks (ram:NAME) lose their data.";
+updated; follow the moves with lus lu ls and lus events. A daemon with RAM disks (ram:NAME) needs --yes-i-really-mean-it.";
 
 const RM_EXAMPLES: &str = "\
 Examples:
@@ -84,6 +86,9 @@ pub(crate) enum DaemonCommand {
         /// IDs of the daemons that would be stopped together, such as `a` or `lus.a`
         #[arg(value_name = "ID", value_parser = daemon_id, required = true)]
         daemons: Vec<DaemonId>,
+        /// Agree even if a host would lose its last path, or I/O hangs in Ceph
+        #[arg(long = "yes-i-really-mean-it")]
+        may_stall: bool,
     },
     /// Mark a daemon in, so that logical units can be assigned to it
     #[command(after_long_help = IN_EXAMPLES)]
@@ -105,6 +110,8 @@ pub(crate) enum DaemonCommand {
         /// Daemon ID, such as `a` or `lus.a`
         #[arg(value_name = "ID", value_parser = daemon_id)]
         daemon: DaemonId,
+        #[command(flatten)]
+        really: Really,
     },
     /// Remove a stopped or failed daemon from the LUS map
     #[command(after_long_help = RM_EXAMPLES)]
@@ -129,10 +136,10 @@ impl DaemonCommand {
             Self::Auth { daemon, pools, output } => {
                 auth::run(session, daemon, pools, output.as_deref()).await
             }
-            Self::OkToStop { daemons } => stop::run(session, daemons).await,
+            Self::OkToStop { daemons, may_stall } => stop::run(session, daemons, *may_stall).await,
             Self::In { daemon } => mark(session, daemon, false).await,
             Self::Out { daemon } => mark(session, daemon, true).await,
-            Self::Drain { daemon } => drain(session, daemon).await,
+            Self::Drain { daemon, really } => drain(session, daemon, really.yes).await,
             Self::Rm { daemon, really } => {
                 let intent = |map: &_, origin: &_| change::daemon::rm(map, origin, daemon, really.yes);
                 Ok(session.change(intent).await?.into_reply())
@@ -165,9 +172,19 @@ async fn mark(session: &Session, id: &DaemonId, out: bool) -> Result<Reply> {
 }
 
 /// Marks a daemon out and reassigns all its LUs, in several map changes if they do not fit into one.
-async fn drain(session: &Session, id: &DaemonId) -> Result<Reply> {
+async fn drain(session: &Session, id: &DaemonId, really: bool) -> Result<Reply> {
     let map = session.load_or_create_map().await?;
     let (before, volatile) = (owned(&map, id), volatile(&map, id));
+    if volatile > 0
+        && !really
+        && map.daemon(id).is_some_and(|daemon| daemon.state.is_up())
+        && impact::try_out(session, |map, origin| change::daemon::drain(map, origin, id)).await?.is_some()
+    {
+        let lost = count(volatile, "RAM disk");
+        let why =
+            format!("this destroys the data of {lost} on lus.{id}; to proceed, pass --yes-i-really-mean-it");
+        return Err(Failure::new(Errno::EPERM, why));
+    }
     loop {
         let changed = session.change(|map, origin| change::daemon::drain(map, origin, id)).await?;
         let left = owned(&changed.map, id);

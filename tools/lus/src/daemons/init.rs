@@ -2,11 +2,13 @@
 
 use lus_map::caps::{LUS_POOL, init_command};
 use lus_map::failure_domains::{CrushMap, Replication, describe};
+use lus_map::{Chap, LusMap, Secrets, Subject};
 use lusd_ceph::{Cluster, Errno};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 
+use crate::access::auth;
 use crate::cli::error::{Failure, Result};
 use crate::cli::options::Global;
 use crate::cli::output::Reply;
@@ -33,7 +35,7 @@ const REPLICATED: u32 = 1;
 /// Arguments of `lus init`.
 #[derive(Debug, Default, clap::Args)]
 pub(crate) struct InitArgs {
-    /// If the pool has lost the secrets, start again without any. Hosts then need no secret until you set theirs
+    /// If the pool has lost the secrets, lock all hosts and open targets until you set or remove their secrets
     #[arg(long)]
     reset_secrets: bool,
 }
@@ -114,7 +116,7 @@ pub(crate) async fn run(global: &Global, args: &InitArgs) -> Result<Reply> {
     // Reconnect, so that the client's OSD map includes the new pool.
     let session = Session::open(global).await?;
     let reply = match session.map_if_any().await {
-        Ok(Some(_)) if args.reset_secrets => reset_secrets(&session).await.map(|note| reply.note(note)),
+        Ok(Some(map)) if args.reset_secrets => reset_secrets(&session, &map, reply).await,
         Ok(Some(map)) => Ok(reply.note(format!("the LUS map already exists, at epoch {}", map.epoch()))),
         Ok(None) => session.load_or_create_map().await.map(|_| {
             let auth =
@@ -128,6 +130,7 @@ pub(crate) async fn run(global: &Global, args: &InitArgs) -> Result<Reply> {
     };
     let protected = async {
         let reply = reply?;
+        session.create_remembered().await;
         Ok(super::thread_option::store(&session, &*session.map().await?, reply).await)
     };
     let reply: Result<Reply> = protected.await;
@@ -135,12 +138,28 @@ pub(crate) async fn run(global: &Global, args: &InitArgs) -> Result<Reply> {
     Ok(placement.into_iter().fold(reply?, Reply::note))
 }
 
-async fn reset_secrets(session: &Session) -> Result<&'static str> {
+/// Replaces lost secrets by locks. Nothing else says which hosts had to authenticate.
+async fn reset_secrets(session: &Session, map: &LusMap, reply: Reply) -> Result<Reply> {
     if !session.has_lost_secrets().await? {
-        return Ok("the secrets are not lost, and stay as they are");
+        return Ok(reply.note("the secrets are not lost, and stay as they are"));
     }
-    session.create_secrets().await?;
-    Ok("the secrets are empty now: set those of the hosts, the targets and discovery again")
+    let open = map.targets().filter(|target| target.open).map(|target| Subject::Target(target.iqn.clone()));
+    let hosts = map.all_hosts().map(|host| Subject::Host(host.target.clone(), host.initiator.clone()));
+    let mut locks = Vec::new();
+    for subject in open.chain(hosts) {
+        let lock = Chap::lock(auth::random_chap(session, &subject)?.initiator);
+        locks.push((subject, Some(lock)));
+    }
+    let lock = |stored: &Secrets| {
+        let unset = locks.iter().filter(|(subject, _)| stored.chap(subject).is_none());
+        stored.with_changes(&Vec::from_iter(unset.cloned())).map(Some)
+    };
+    session.restore_secrets(lock).await?;
+    let reply = reply.note(
+        "all hosts and open targets are locked out; to admit them, use 'auth set' or 'auth rm' of lus host or lus target. \
+         Discovery needs no secret until you set one",
+    );
+    Ok(session.unconfirmed_failure().into_iter().fold(reply, Reply::with_failure))
 }
 
 /// Returns the reply, and notes on the pool's placement.

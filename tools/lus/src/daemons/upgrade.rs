@@ -78,6 +78,7 @@ impl UpgradeCommand {
             }
             Self::Finish { yes_i_really_mean_it: anyway } => {
                 let finished = session.change(|map, origin| finish(map, origin, VERSION, anyway)).await?;
+                session.create_remembered().await;
                 Ok(super::thread_option::store(session, &*session.map().await?, finished.into_reply()).await)
             }
         }

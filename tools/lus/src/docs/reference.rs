@@ -30,11 +30,11 @@ const CONVENTIONS: &str = "\
 | stdout | data: plain text, `-f json` on one line, `-f json-pretty` indented |
 | stderr | messages such as `target 'iqn...' created`, and errors |
 | success | exit code 0, also when a command that creates or sets something is repeated: `target 'iqn...' already exists` |
-| already created | a repeated `create`, `clone` or `lu add` keeps the older object, and its JSON has `\"existed\": true`; with `--fail-if-exists` it fails with EEXIST |
+| already created | creating a snapshot that exists, or a disk or clone that has been written to, fails with EEXIST; with `--if-not-exists` it succeeds, and the JSON has `\"existed\": true`; with `--fail-if-exists` every repetition fails |
 | already removed | a second `rm` or `unmap` fails with ENOENT; with `--if-exists` it succeeds |
 | failure | `Error ENOENT: no such target iqn...`; the exit code is the error number, here 2 |
 | bad syntax | `Invalid command: ...`, the command's usage, `Error EINVAL: invalid command`; exit code 22 |
-| dangerous change | removing an object in use, destroying data or taking an image from another client requires `--yes-i-really-mean-it` (EBUSY, EPERM) |
+| dangerous change | a command that destroys more than it names says what would be lost, and requires `--yes-i-really-mean-it` (EBUSY, EPERM): a disk's data, all its snapshots, a secret, a connected host's disk or last path, or another client's lock. A command that names the disk whose access ends, or the one snapshot or secret to remove, does not ask |
 
 Exit codes that scripts may need to distinguish:
 
@@ -44,10 +44,10 @@ Exit codes that scripts may need to distinguish:
 | 2 | ENOENT | no such target, host, logical unit, daemon, image, pool or epoch; or the LUS pool does not exist |
 | 4 | EINTR | a migration, a snapshot rollback or a host test was interrupted; after an interrupted rollback, the disk is not served |
 | 5 | EIO | Ceph or a stored object gave an unexpected result, or the output could not be written; a host has failed `lus host test` |
-| 11 | EAGAIN | a concurrent change interfered, or a group snapshot could not be taken in time; with `--require-ack`, a daemon has not acknowledged; repeat the command |
+| 11 | EAGAIN | a concurrent change interfered, or a group snapshot could not be taken in time: repeat the command; a daemon has not acknowledged that access has ended: repeat `lus status --require-ack` |
 | 13 | EACCES | this client or the daemons lack the required cephx capabilities |
-| 16 | EBUSY | [another operation](operations.md#commands-that-overlap) conflicts with the command; the disk is mapped, pinned or locked by another client; the target, host or group to remove is in use; the daemon is still up, or no other daemon can take over its disks; an upgrade is in progress |
-| 17 | EEXIST | the object exists, and either has different settings or `--fail-if-exists` was given; the LUN, WWN or serial number is already in use |
+| 16 | EBUSY | [another operation](operations.md#commands-that-overlap) conflicts with the command; the disk is mapped, pinned or locked by another client; the target, host or group to remove is in use; a connected host would be cut off; a host writes to the disk to roll back; the daemon is still up, or no other daemon can take over its disks; an upgrade is in progress |
+| 17 | EEXIST | the object exists, and has older data or different settings, or `--fail-if-exists` was given; the LUN, WWN or serial number is already in use |
 | 21 | EISDIR | the file to write is a directory |
 | 22 | EINVAL | bad syntax or an invalid value |
 | 28 | ENOSPC | the pool has too little free space for a migration, a flatten, a rollback or new images |
@@ -64,8 +64,8 @@ Other errors of Ceph and of the operating system keep their own numbers.
 
 Each change atomically creates the next epoch of the LUS map, so concurrent commands all take effect, one after another. A command
 that revokes access or changes a secret waits until the daemons enforce the change, and until the commands that had started have completed.
-It waits about a second for a daemon that does not answer, and up to 10 s for one that does. It then names the daemons that did not
-acknowledge the change, and exits with 0 unless you pass `--require-ack`. Daemons that have stopped or are fenced are not waited for. A command that moves
+Daemons that have stopped or are fenced are not waited for. If another daemon has not acknowledged the change after 60 s, or no daemon has
+been reachable for 10 s, the command names it and exits with 11. The change stays. A command that moves
 logical units or marks daemons in or out returns once the map is updated; the daemons complete the work in the background.
 
 In a terminal that is too narrow for a listing, times are shortened and rows continue on further lines. A file or a pipe always gets one line for each row.

@@ -7,8 +7,8 @@ use std::fmt;
 
 use lus_map::caps::{PoolAccess, PoolNamespace};
 use lus_map::change::lu::DiskSettings;
-use lus_map::{ImageSpec, LuName, change, command};
-use lusd_ceph::{Counted, CreateOptions, Errno, ImageHeader, ImageLocation, Mark, OpenMode, Pool};
+use lus_map::{ImageSpec, LuName, Timestamp, change, command};
+use lusd_ceph::{CreateOptions, Errno, ImageHeader, ImageLocation, Mark, OpenMode, Pool};
 
 use super::disk::Disk;
 use super::observe::FLATTENING;
@@ -16,7 +16,7 @@ use super::release::LU_ID_KEY;
 use super::snap::snapshot_name;
 use super::{Identity, create, former, marks};
 use crate::cli::error::{Failure, Result};
-use crate::cli::fail_if_exists::{FailIfExists, creation};
+use crate::cli::existing::{IfExists, creation};
 use crate::cli::output::Reply;
 use crate::cli::size::Size;
 use crate::cluster::session::Session;
@@ -54,21 +54,26 @@ impl fmt::Display for Source {
 /// Clones an LU's image and adds the clone as a new LU.
 ///
 /// # Errors
-/// ENOENT; EEXIST if `new` exists and is not the requested clone; errors from librbd and from the map update.
+/// ENOENT; EEXIST if `new` exists, unless it has the requested data; errors from librbd and from the map update.
 pub(super) async fn clone(
     session: &Session,
     source: &Source,
     new: &LuName,
     data_pool: Option<&str>,
     object_size: Option<Size>,
-    if_exists: FailIfExists,
+    if_exists: IfExists,
 ) -> Result<Reply> {
     let LuName::Rbd(spec) = new else {
         return Err(Failure::invalid(format!("{new} is not an image name: name the clone POOL/IMAGE")));
     };
     let disk = Disk::find(session, &source.lu).await?;
     if disk.map.lu_by_current_name(new).is_some() {
-        return existing(session, &disk, source, new, object_size).await;
+        let there = Disk::find(session, new).await?;
+        let reply = existing(session, &disk, source, &there, object_size).await?;
+        let is_like_new = async {
+            Ok(source.snapshot.is_some() && create::is_unwritten(&there.pool, spec, &there.image_id).await?)
+        };
+        return if_exists.check(reply, is_like_new).await;
     }
     let pool = image::pool(&session.cluster, spec).await?;
     if let Some(id) = pool.image_id(spec.image()).await? {
@@ -80,13 +85,15 @@ pub(super) async fn clone(
             return Err(Failure::new(Errno::EEXIST, why));
         };
         check_object_size(&pool, spec, &id, object_size).await?;
-        let existed = !session.is_repeated();
+        let existed = !session.has_made(Timestamp(disk.snapshot(&snapshot).await?.created_us));
         if existed {
-            if_exists.refuse(format!("image {spec} already exists: an earlier command has cloned it"))?;
+            let found = format!("image {spec} already exists: an earlier command has cloned it");
+            if_exists.accept(&found, async { Ok(source.snapshot.is_some()) }).await?;
         }
         session.claimed()?;
         return register_clone(session, &disk, &snapshot, (&pool, spec), existed).await;
     }
+    lus_map::check_new_name("image name", spec.image())?;
     let chain = disk.chain().await?;
     image::check_inherited_options(&pool, spec, (&disk.spec, &chain.header)).await?;
     let (data_pool, data_note) = choose_data_pool(&disk, &chain.header, &pool, data_pool).await?;
@@ -222,10 +229,7 @@ async fn leftover_clone_snapshot(
     if !is_asked || former::Former::read(pool, id).await?.is_some_and(|former| former.is_of(id)) {
         return Ok(None);
     }
-    let image = image::open_read_only_by_id(pool, spec, id).await?;
-    let written = image.count_bytes(&Counted::Own, 0..image.size(), false).await;
-    image.close().await?;
-    Ok((written? == 0).then_some(snapshot.name))
+    Ok(create::is_unwritten(pool, spec, id).await?.then_some(snapshot.name))
 }
 
 async fn create_clone(
@@ -290,10 +294,10 @@ async fn existing(
     session: &Session,
     disk: &Disk,
     source: &Source,
-    new: &LuName,
+    there: &Disk,
     object_size: Option<Size>,
 ) -> Result<Reply> {
-    let there = Disk::find(session, new).await?;
+    let new = &there.spec;
     change::lu::not_in_trash(&there.lu)?;
     let parent = there.with(OpenMode::ReadOnly, async |image| Ok(image.parent().await?)).await?;
     let is_it = parent.is_some_and(|(parent, snapshot)| {
@@ -302,7 +306,7 @@ async fn existing(
     match is_it {
         true => {
             check_object_size(&there.pool, &there.spec, &there.image_id, object_size).await?;
-            Ok(match session.is_repeated() {
+            Ok(match session.has_made(there.lu.created) {
                 true => creation(false, format!("logical unit '{new}' cloned from '{source}'")),
                 false => {
                     creation(true, format!("logical unit '{new}' already exists, made {}", there.lu.created))

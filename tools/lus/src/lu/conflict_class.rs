@@ -29,7 +29,8 @@ impl LuCommand {
             Self::Resize { really, .. }
             | Self::Snap(SnapCommand::Rollback { really, .. })
             | Self::Group(GroupCommand::Snap(GroupSnapCommand::Rollback { really, .. })) => really.yes,
-            Self::Snap(SnapCommand::Rm { force, .. } | SnapCommand::Purge { force, .. }) => force.yes,
+            Self::Snap(SnapCommand::Rm { force, .. }) => force.yes,
+            Self::Snap(SnapCommand::Purge { purge, .. }) => purge.force.yes,
             _ => false,
         }
     }
@@ -102,11 +103,10 @@ impl LuCommand {
                 Operation::RemoveSnapshot,
                 with_confirmation(command!("lus lu snap rm {} {}", lu, snapshot), force.yes),
             ),
-            Self::Snap(SnapCommand::Purge { lu, force }) => (
-                lu,
-                Operation::RemoveSnapshot,
-                with_confirmation(command!("lus lu snap purge {}", lu), force.yes),
-            ),
+            Self::Snap(SnapCommand::Purge { lu, purge }) => {
+                let command = command!("lus lu snap purge {} --confirm data-loss", lu);
+                (lu, Operation::RemoveSnapshot, with_confirmation(command, purge.force.yes))
+            }
             Self::Snap(SnapCommand::Rollback { lu, snapshot, really }) => (
                 lu,
                 Operation::Rollback,
@@ -134,7 +134,10 @@ impl LuCommand {
             Self::Trash { lu, really } => {
                 (lu, Operation::Trash, with_confirmation(command!("lus lu trash {}", lu), really.yes))
             }
-            Self::Restore { lu } => (lu, Operation::Restore, command!("lus lu restore {}", lu)),
+            Self::Restore { lu, unmapped } => {
+                let option = if *unmapped { " --unmapped" } else { "" };
+                (lu, Operation::Restore, command!("lus lu restore {}", lu) + option)
+            }
         };
         Some(Plan { lus: vec![lu.clone()], operation, command })
     }

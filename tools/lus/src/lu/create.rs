@@ -7,15 +7,16 @@ pub(crate) mod provenance;
 use lus_map::caps::{PoolAccess, PoolNamespace};
 use lus_map::change::lu::AddLu;
 use lus_map::{Backend, BlockSize, Holder, ImageSpec, Lu, LuId, LuName, LusMap, Refusal, change, command};
-use lusd_ceph::{CreateOptions, Errno, Pool};
+use lusd_ceph::{Counted, CreateOptions, Errno, Pool, SnapshotKind};
 use tokio::time::Instant;
 
+use super::disk::Disk;
 use super::former::{self, Former};
 use super::release::{RELEASE_POLL, RELEASE_WAIT};
 use super::shape::Shape;
 use super::{Identity, marks, takeover};
 use crate::cli::error::{Failure, Kind, Result};
-use crate::cli::fail_if_exists::creation;
+use crate::cli::existing::creation;
 use crate::cli::output::Reply;
 use crate::cli::size::Size;
 use crate::cluster::session::{ChangeOutcome, Session};
@@ -42,6 +43,36 @@ pub(super) async fn create(
     let ask = identity.add_request(backend);
     let changed = session.change(|map, origin| change::lu::add(map, origin, &ask)).await?;
     Ok(reply(&changed, lu, !changed.modified, created(&changed, lu)))
+}
+
+/// Whether the existing LU `name` has what a new one would. The data of a RAM disk is unknown.
+pub(super) async fn is_empty(session: &Session, name: &LuName) -> Result<bool> {
+    let LuName::Rbd(_) = name else { return Ok(matches!(name, LuName::Null(_))) };
+    let disk = Disk::find(session, name).await?;
+    is_empty_image(&disk.pool, &disk.spec, &disk.image_id).await
+}
+
+/// Whether an image has no data, no parent and no snapshot.
+///
+/// # Errors
+/// The image cannot be read.
+pub(crate) async fn is_empty_image(pool: &Pool, spec: &ImageSpec, id: &str) -> Result<bool> {
+    // A pool can mirror each new image, which gives it snapshots.
+    let snapshots = pool.snapshot_entries(id).await?;
+    Ok(snapshots.iter().all(|entry| entry.kind == SnapshotKind::Mirror)
+        && pool.image_header(id, &[]).await?.parent.is_none()
+        && is_unwritten(pool, spec, id).await?)
+}
+
+/// Whether an image has no data of its own.
+pub(super) async fn is_unwritten(pool: &Pool, spec: &ImageSpec, id: &str) -> Result<bool> {
+    if pool.image_header(id, &[]).await?.migration.is_some() {
+        return Ok(false);
+    }
+    let image = image::open_read_only_by_id(pool, spec, id).await?;
+    let written = image.count_bytes(&Counted::Own, 0..image.size(), false).await;
+    image.close().await?;
+    Ok(written? == 0)
 }
 
 /// Returns the message for `lus lu create`: "created", or the message in `changed` if the LU already existed.

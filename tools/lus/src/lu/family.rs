@@ -60,7 +60,10 @@ impl Relative {
                 command!("rbd migration execute {} && rbd migration commit {}", self.name, self.name)
             }
             Some((name, None)) if is_flattened => {
-                return Ok(Detach::PurgeSnapshots(command!("lus lu snap purge {}", name)));
+                return Ok(Detach::PurgeSnapshots(command!(
+                    "lus lu snap purge {} --confirm data-loss",
+                    name
+                )));
             }
             Some((name, None)) => command!("lus lu flatten {}", name),
             None if self.trashed => {
@@ -163,7 +166,7 @@ pub(super) async fn describe_snapshots(session: &Session, disk: &Disk) -> Result
             // `lus lu snap purge` is refused while a migration is being aborted, so suggest `rbd` in that case.
             let purge = match disk.lu.migration.as_ref().is_some_and(|migration| migration.abort.is_some()) {
                 true => command!("rbd snap purge {}", disk.spec),
-                false => command!("lus lu snap purge {}", disk.spec),
+                false => command!("lus lu snap purge {} --confirm data-loss", disk.spec),
             };
             Some(format!("snapshots; remove them first: {purge}"))
         }

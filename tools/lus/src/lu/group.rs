@@ -10,7 +10,7 @@ use lusd_ceph::Errno;
 use serde_json::{Value, json};
 
 use crate::cli::error::{Failure, Result};
-use crate::cli::fail_if_exists::FailIfExists;
+use crate::cli::existing::IfExists;
 use crate::cli::options::Really;
 use crate::cli::output::{Reply, count};
 use crate::cli::size::Size;
@@ -81,7 +81,7 @@ pub(crate) enum GroupCommand {
         #[arg(long, value_name = "SIZE", value_parser = super::shape::object_size)]
         object_size: Option<Size>,
         #[command(flatten)]
-        if_exists: FailIfExists,
+        if_exists: IfExists,
     },
 }
 
@@ -116,7 +116,7 @@ async fn remove(session: &Session, name: &GroupName, really: bool) -> Result<Rep
             "disk group {name} has {}. To keep them as snapshots of the single disks, pass --yes-i-really-mean-it; or \
              remove them first: {}",
             count(sets.len(), "snapshot"),
-            command!("lus lu group snap purge {}", name)
+            command!("lus lu group snap purge {} --confirm data-loss", name)
         );
         Failure::all(rollback.into_iter().chain([Failure::new(Errno::EBUSY, why)]), "")?;
     }

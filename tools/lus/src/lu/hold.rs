@@ -74,6 +74,7 @@ impl Tag {
         snapshot: &str,
         label: Option<&str>,
     ) -> Result<()> {
+        lus_map::check_new_name("tag", &self.tag)?;
         check_not_flattening(session, disks).await?;
         let mut holds = Vec::new();
         for disk in disks {

@@ -97,7 +97,7 @@ impl Display for Destination {
 
 impl Destination {
     /// Returns the name of the destination image for the source image `from`.
-    fn of(&self, from: &ImageSpec) -> Result<ImageSpec> {
+    pub(super) fn of(&self, from: &ImageSpec) -> Result<ImageSpec> {
         match self {
             Self::Image(image) => Ok(image.clone()),
             Self::Pool(pool) => ImageSpec::new(pool, from.namespace(), from.image())
@@ -324,7 +324,7 @@ impl Step<'_> {
 
     async fn check_no_snapshots(&self) -> Result<()> {
         let entries = self.disk.pool.snapshot_entries(&self.disk.image_id).await?;
-        let purge = command!("lus lu snap purge {}", self.disk.spec);
+        let purge = command!("lus lu snap purge {} --confirm data-loss", self.disk.spec);
         let half_removed = entries.iter().any(lusd_ceph::SnapshotEntry::is_half_removed);
         let half_removed =
             half_removed.then(|| format!("a snapshot whose removal was interrupted; first: {purge}"));
@@ -342,6 +342,9 @@ impl Step<'_> {
     /// image will leave its data pool.
     async fn preflight(&self, skip_space_check: bool) -> Result<()> {
         let (session, disk) = (self.session, &self.disk);
+        if self.to.image() != disk.spec.image() {
+            lus_map::check_new_name("image name", self.to.image())?;
+        }
         require_pause_support(disk.map.daemons())?;
         let mut pools = vec![image::pool(&session.cluster, &self.to).await?];
         if let Some(pool) = &self.data_pool {

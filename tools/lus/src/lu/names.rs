@@ -1,12 +1,12 @@
-//! Former names. A disk that was renamed or migrated still answers to its old name, until another disk or image has it,
-//! or an administrator ends it.
+//! Former names. The old name of a disk that was renamed or migrated still shows that disk, and ends access to it, until
+//! another disk or image has the name, or an administrator ends it.
 //!
 //! The names in a command are made current before it runs, so its checks, its reply and the map's history all name the
 //! disk that it changes.
 
 use std::collections::BTreeSet;
 
-use lus_map::{Backend, Lu, LuName, Refusal, change, command};
+use lus_map::{Backend, LimitsUpdate, Lu, LuName, Refusal, change, command};
 use lusd_ceph::Errno;
 
 use super::LuCommand;
@@ -24,9 +24,6 @@ use crate::cluster::image;
 use crate::cluster::session::Session;
 use crate::daemons::location::LocationCommand;
 
-/// Introduces the command that ends a former name.
-const FORGET_ADVICE: &str = "; to stop the old name from meaning this disk: ";
-
 /// Replaces each former name in `command` by the disk's current name, and says so.
 ///
 /// # Errors
@@ -34,6 +31,7 @@ const FORGET_ADVICE: &str = "; to stop the old name from meaning this disk: ";
 pub(crate) async fn update_names(session: &Session, command: &mut Command) -> Result<()> {
     let (intent, exact) = match &*command {
         Command::Lu(command) => (command.intent(), command.exact_name().cloned()),
+        Command::Lun(LunCommand::Pv(_)) => (Intent::Show, None),
         Command::Lun(LunCommand::Unmap(_)) => (Intent::Revoke, None),
         Command::Lun(LunCommand::Map { mapping, replace, read_only, .. }) => {
             let map = if *replace { session.map_if_any().await? } else { None };
@@ -43,16 +41,12 @@ pub(crate) async fn update_names(session: &Session, command: &mut Command) -> Re
         _ => (Intent::WithoutPool, None),
     };
     follow_renames(session, exact.as_slice(), intent).await?;
-    let notes = make_current(session, disks_of(command), intent).await?;
-    let forgets = matches!(
-        command,
-        Command::Lu(LuCommand::ForgetNames { .. } | LuCommand::Rename { forget: true, .. })
-    );
-    for note in &notes {
-        print_stderr(
-            note.split_once(FORGET_ADVICE).filter(|_| forgets).map_or(note.as_str(), |(fact, _)| fact),
-        );
-    }
+    let is_repetition = match &*command {
+        Command::Lu(command) => command.repeats_move(session).await?,
+        _ => false,
+    };
+    let intent = if is_repetition { Intent::Show } else { intent };
+    make_current(session, disks_of(command), intent).await?.iter().for_each(print_stderr);
     Ok(())
 }
 
@@ -60,8 +54,8 @@ pub(crate) async fn update_names(session: &Session, command: &mut Command) -> Re
 /// awaited only once.
 ///
 /// # Errors
-/// ENOENT for a former name that another image has taken. That name then ends for good. EAGAIN if the pool of a former
-/// name does not answer, unless the command only shows the disk or ends access. Also as [`follow_renames`].
+/// ENOENT for a former name, unless the command only shows the disk or ends access. Also for one that another image has
+/// taken, which then ends for good. Also as [`follow_renames`].
 pub(crate) async fn make_current(
     session: &Session,
     names: Vec<&mut LuName>,
@@ -76,6 +70,11 @@ pub(crate) async fn make_current(
     for name in names {
         let Some(lu) = map.lu_named(name).filter(|lu| !lu.backend.is_named(name)) else { continue };
         let (LuName::Rbd(spec), current) = (&*name, lu.name()) else { continue };
+        if !matches!(intent, Intent::Show | Intent::Revoke) {
+            // `--if-exists` must not hide this.
+            let missing = Refusal::NoSuchLu(name.clone());
+            return Err(Failure::not_found(format!("{missing}: that disk is now called {current}")));
+        }
         let is_taken = match silent_pools.contains(spec.pool()) {
             true => None,
             false => is_another_image(session, name, lu, intent).await?,
@@ -83,22 +82,9 @@ pub(crate) async fn make_current(
         match is_taken {
             Some(false) => {}
             Some(true) => return Err(end_taken_name(session, name, &current).await),
-            None if matches!(intent, Intent::Show | Intent::Revoke) => {
-                silent_pools.insert(spec.pool().to_owned());
-            }
-            None => {
-                let why = format!(
-                    "pool '{}' does not answer, so another image may have taken the former name {name}; if you mean \
-                     {current}, use that name",
-                    spec.pool()
-                );
-                return Err(Failure::new(Errno::EAGAIN, why));
-            }
+            None => drop(silent_pools.insert(spec.pool().to_owned())),
         }
-        notes.push(format!(
-            "logical unit '{name}' is now called '{current}'{FORGET_ADVICE}{}",
-            command!("lus lu forget-names {}", current)
-        ));
+        notes.push(format!("logical unit '{name}' is now called '{current}'"));
         *name = current;
     }
     Ok(notes)
@@ -142,7 +128,7 @@ async fn finds_another_image(session: &Session, name: &LuName, lu: &Lu) -> Resul
     Ok(!is_own)
 }
 
-/// The arguments of `command` that name an existing disk and accept a former name.
+/// The arguments of `command` that name an existing disk, and may be former names.
 fn disks_of(command: &mut Command) -> Vec<&mut LuName> {
     match command {
         Command::Lu(command) => command.disks(),
@@ -158,8 +144,17 @@ fn disks_of(command: &mut Command) -> Vec<&mut LuName> {
 impl LuCommand {
     fn intent(&self) -> Intent {
         match self {
-            Self::Info { .. } => Intent::Show,
-            Self::Access { access: Access::ReadOnly, .. } | Self::Release { .. } => Intent::Revoke,
+            Self::Info { .. } | Self::Snap(SnapCommand::Ls { .. } | SnapCommand::Holds { .. }) => {
+                Intent::Show
+            }
+            Self::Limit { limits, .. }
+                if limits.requested().is_ok_and(|it| it == LimitsUpdate::default()) =>
+            {
+                Intent::Show
+            }
+            Self::Access { access: Access::ReadOnly, .. }
+            | Self::Release { .. }
+            | Self::ForgetNames { .. } => Intent::Revoke,
             Self::Trash { .. } | Self::Rm { keep_image: false, .. } => Intent::Remove,
             Self::Create { .. }
             | Self::Add { .. }
@@ -174,6 +169,25 @@ impl LuCommand {
             }
             _ => Intent::WithoutPool,
         }
+    }
+
+    /// Whether this repeats the command that has made its disk's name a former one, or aborts that migration.
+    async fn repeats_move(&self, session: &Session) -> Result<bool> {
+        let (Self::Rename { lu: name, .. }
+        | Self::Migrate { lu: name, .. }
+        | Self::Reacquire { lu: name, .. }) = self
+        else {
+            return Ok(false);
+        };
+        let map = session.map_if_any().await?;
+        let renamed = map.as_ref().and_then(|map| map.lu_named(name)).filter(|lu| lu.name() != *name);
+        let (LuName::Rbd(former), Some(lu)) = (name, renamed) else { return Ok(false) };
+        Ok(match (self, &lu.migration) {
+            (Self::Migrate { .. }, Some(migration)) => migration.from == *former || migration.to == *former,
+            (Self::Migrate { to: Some(to), .. }, None) => LuName::Rbd(to.of(former)?) == lu.name(),
+            (Self::Rename { new, .. } | Self::Reacquire { image: Some(new), .. }, _) => *new == lu.name(),
+            _ => false,
+        })
     }
 
     /// The argument that takes no former name, because the command removes that disk or creates it.
@@ -209,7 +223,7 @@ impl LuCommand {
             | Self::Resync { lu, .. }
             | Self::Rename { lu, .. }
             | Self::ForgetNames { lu }
-            | Self::Restore { lu }
+            | Self::Restore { lu, .. }
             | Self::Op(OpCommand::Clear { lu })
             | Self::Snap(
                 SnapCommand::Create { lu, .. }

@@ -116,8 +116,13 @@ pub(super) async fn run(session: &Session, work: Work<'_>, plan: Plan) -> Result
             },
         }
     }
-    let mut claimed =
-        Claimed { addr: None, operation: plan.operation, since: session.now(), is_repeated: false };
+    let mut claimed = Claimed {
+        addr: None,
+        operation: plan.operation,
+        since: session.now(),
+        is_repeated: false,
+        is_resumed: false,
+    };
     for _ in 0..ATTEMPTS {
         let may_evict = foreign_lock(session, &ids).await?.is_none();
         let claim = Claim::take(session, &ids, &plan, claimed, may_evict).await?;
@@ -246,11 +251,16 @@ impl Claim {
             Self { session, addr, lus: lus.to_vec(), responder: JoinSet::new(), broken: Arc::default() };
         let recorded = match claim.start_responders().await {
             Ok(()) => claim.record(plan, replaces).await,
-            Err(failure) if cannot_record(&failure) => claim.check_only(plan).await,
+            Err(failure) if cannot_record(&failure) => claim.check_only(plan).await.map(|()| false),
             Err(failure) => Err(failure),
         };
         match recorded {
-            Ok(()) => Ok(claim),
+            Ok(is_resumed) => {
+                if is_resumed {
+                    claim.session.mark_resumed();
+                }
+                Ok(claim)
+            }
             Err(failure) => {
                 claim.close().await;
                 Err(failure)
@@ -291,10 +301,10 @@ impl Claim {
     }
 
     /// Records the operation in the map. Replaces the entries left there by `lus` commands that have died, and waits
-    /// for short conflicting operations to finish.
-    async fn record(&self, plan: &Plan, mut replaces: Vec<ClientAddr>) -> Result<()> {
+    /// for short conflicting operations to finish. Returns whether a replaced entry had the same command line.
+    async fn record(&self, plan: &Plan, mut replaces: Vec<ClientAddr>) -> Result<bool> {
         let (session, start) = (&self.session, Instant::now());
-        let mut has_reported = false;
+        let (mut has_reported, mut is_resumed) = (false, false);
         loop {
             let map = session.map().await?;
             let mut requests = Vec::new();
@@ -315,6 +325,7 @@ impl Claim {
                     if dead.kind() == Some(Operation::Flatten) || is_shrink {
                         flatten::cancel_in_owner(session, &Disk::of_id(session, id).await?).await?;
                     }
+                    is_resumed |= dead.command == plan.command;
                     replaces.push(dead.by);
                 }
                 let observed = observe(session, &map, lu, plan.operation).await?;
@@ -329,11 +340,11 @@ impl Claim {
             }
             let conflict =
                 match session.store().update(|map, origin| for_each(map, origin, &requests, begin)).await {
-                    Ok(_) => return Ok(()),
+                    Ok(_) => return Ok(is_resumed),
                     Err(StoreError::Refused(Refusal::Conflict(conflict))) => conflict,
                     Err(error @ StoreError::Ceph(_)) => {
                         let failure = Failure::from(error);
-                        return if cannot_record(&failure) { Ok(()) } else { Err(failure) };
+                        return if cannot_record(&failure) { Ok(is_resumed) } else { Err(failure) };
                     }
                     Err(error) => return Err(error.into()),
                 };

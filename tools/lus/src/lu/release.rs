@@ -8,7 +8,9 @@
 use std::time::Duration;
 
 use lus_map::change::lu::FoundImage;
-use lus_map::{Backend, ImageSpec, Lu, LuId, LuName, LunMapping, LusMap, change, command};
+use lus_map::{
+    Backend, Change, ImageSpec, Lu, LuId, LuName, LunMapping, LusMap, Origin, Refusal, change, command,
+};
 use lusd_ceph::{Errno, Image, ImageLocation, Mark, OpenMode, OwnerNote, Pool, TrashSource};
 use tokio::time::Instant;
 
@@ -166,6 +168,20 @@ pub(super) async fn reacquire(
     from: Option<&LuName>,
     really: bool,
 ) -> Result<Reply> {
+    reacquire_by(session, name, from, really, |map, origin, found| {
+        change::lu::reacquire(map, origin, name, Some(found))
+    })
+    .await
+}
+
+/// Like [`reacquire`], with `intent` as the change of the map.
+pub(super) async fn reacquire_by(
+    session: &Session,
+    name: &LuName,
+    from: Option<&LuName>,
+    really: bool,
+    intent: impl Fn(&LusMap, &Origin, &FoundImage) -> std::result::Result<Change, Refusal>,
+) -> Result<Reply> {
     let map = session.map_if_any().await?;
     let found = map.as_ref().and_then(|map| Some((map, map.lu_named(name)?)));
     let (map, lu) = found.ok_or_else(|| no_such_lu(name))?;
@@ -201,8 +217,7 @@ pub(super) async fn reacquire(
         // from a client that uses the released image.
         pool.remove_owner_note(&found.image_id, OwnerNote::ServedAs, &lu.id.to_string()).await?;
     }
-    let mut changed =
-        session.change(|map, origin| change::lu::reacquire(map, origin, name, Some(&found))).await?;
+    let mut changed = session.change(|map, origin| intent(map, origin, &found)).await?;
     let locks = lockers.iter().map(|locker| Lock::of(locker, &changed.map, None)).collect();
     let locked = takeover::blocking_lock(session, locks).await.map(|lock| {
         format!(

@@ -41,6 +41,7 @@ pub(super) async fn rename(session: &Session, name: &LuName, new: &LuName, forge
         return Err(Failure::not_found(format!("no such image {spec}")));
     };
     if current != wanted.image() {
+        lus_map::check_new_name("image name", wanted.image())?;
         session.claimed()?;
         pool.rename_image(&current, wanted.image()).await.map_err(|error| match error.errno() {
             Errno::EEXIST => Failure::new(Errno::EEXIST, format!("image {wanted} already exists")),
@@ -73,14 +74,7 @@ pub(super) async fn rename(session: &Session, name: &LuName, new: &LuName, forge
             Ok(Reply::done(format!("logical unit '{new}' already has that name")))
         }
         Some(lu) if lu.backend.is_named(new) => {
-            let reply = Reply::done(format!("logical unit '{name}' is called '{new}'"));
-            Ok(match lu.former_names.contains(name) {
-                true => reply.note(format!(
-                    "the old name still works, so scripts and specs that use it act on this disk; to end that: {}",
-                    command!("lus lu forget-names {}", new)
-                )),
-                false => reply,
-            })
+            Ok(Reply::done(format!("logical unit '{name}' is called '{new}'")))
         }
         // A concurrent command has taken the name or changed the LU.
         _ => Err(Failure::new(

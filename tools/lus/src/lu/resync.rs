@@ -97,7 +97,7 @@ impl Disk {
             && !header.features.contains(Features::DEEP_FLATTEN)
             && entries.iter().any(|entry| entry.kind != SnapshotKind::Mirror);
         Ok(keeps_parent.then(|| {
-            let purge = command!("lus lu snap purge {}", spec);
+            let purge = command!("lus lu snap purge {} --confirm data-loss", spec);
             format!("it lacks the feature deep-flatten, so its snapshots keep their parent; first: {purge}")
         }))
     }

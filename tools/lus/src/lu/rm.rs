@@ -139,11 +139,17 @@ fn require_confirmation(
     let mapped: Vec<_> = map.all_luns().filter(|mapping| mapping.lu == id).collect();
     let destruction = format!("this will *PERMANENTLY DESTROY* all data stored in {name}");
     let flag = "If you are *ABSOLUTELY CERTAIN* that is what you want, pass --yes-i-really-mean-it";
-    let hint =
-        if matches!(backend, Backend::Rbd { .. }) { ", or --keep-image to leave the image" } else { "" };
+    let hint = match backend {
+        Backend::Rbd { .. } => format!(
+            ", or --keep-image to leave the image.  For a removal that can be undone: {}",
+            command!("lus lu trash {}", name)
+        ),
+        _ => ".".to_owned(),
+    };
     match (mapped.first(), destroys) {
         (Some(first), _) => {
-            let data = if destroys { format!("\nWARNING: {destruction}.  {flag}.") } else { String::new() };
+            let data =
+                if destroys { format!("\nWARNING: {destruction}.  {flag}{hint}") } else { String::new() };
             Err(Failure::new(
                 Errno::EBUSY,
                 format!(
@@ -156,7 +162,7 @@ fn require_confirmation(
                 ),
             ))
         }
-        (None, true) => Err(Failure::new(Errno::EPERM, format!("WARNING: {destruction}.  {flag}{hint}."))),
+        (None, true) => Err(Failure::new(Errno::EPERM, format!("WARNING: {destruction}.  {flag}{hint}"))),
         (None, false) => Ok(()),
     }
 }
@@ -278,7 +284,10 @@ impl<'a> ImageRemoval<'a> {
         let spec = self.spec;
         let why = match error.errno() {
             Errno::ENOTEMPTY => {
-                format!("it has snapshots; remove them with: {}", command!("lus lu snap purge {}", spec))
+                format!(
+                    "it has snapshots; remove them with: {}",
+                    command!("lus lu snap purge {} --confirm data-loss", spec)
+                )
             }
             Errno::EBUSY => match self.locks(map).await.unwrap_or_default().first() {
                 Some(lock) => format!("it is still in use by {lock}"),

@@ -17,8 +17,8 @@ use super::disk::Disk;
 use super::free_space::{self, Demand};
 use super::group::snap::{all_sets, find_group, find_set, member_disks, member_names, require_claimed};
 use super::progress::progress;
-use super::release;
 use super::resync::Cause;
+use super::{release, writers};
 use crate::cli::error::{Failure, Result};
 use crate::cli::output::{Reply, first_few, print_stderr};
 use crate::cli::signal::exit_on_signal;
@@ -32,7 +32,7 @@ const DURATION: &str = "Hosts cannot use a disk until its rollback is complete, 
 /// Stops serving an LU, rolls its image back to a snapshot, and serves it again.
 ///
 /// # Errors
-/// ENOENT; EPERM without `really`, naming the affected hosts; errors from the release, rollback or reacquire step,
+/// ENOENT; EPERM without `really`, naming the affected hosts; EBUSY while a host writes; errors from the release, rollback or reacquire step,
 /// which include the command line to resume with.
 pub(super) async fn single(session: &Session, name: &LuName, snapshot: &str, really: bool) -> Result<Reply> {
     let disk = Disk::find(session, name).await?;
@@ -48,6 +48,9 @@ pub(super) async fn single(session: &Session, name: &LuName, snapshot: &str, rea
     }
     preflight(session, &disk).await?;
     require_room(session, std::slice::from_ref(&disk), snapshot).await?;
+    if !hosts.is_empty() && !disk.lu.released {
+        writers::require_none(session, &disk.map, &[disk.lu.id]).await?;
+    }
     disk.drop_copy(session, Cause::Rollback).await?;
     let again = command!("lus lu snap rollback {} {} --yes-i-really-mean-it", name, snapshot);
     let stays = |errno, why: &str| {
@@ -83,7 +86,7 @@ pub(super) async fn single(session: &Session, name: &LuName, snapshot: &str, rea
 /// Stops serving all members of a group, rolls them back to a group snapshot, and serves them again.
 ///
 /// # Errors
-/// As [`single`]; EINVAL if the group's members differ from the snapshot's.
+/// As [`single`]; EINVAL if the group's members differ from the snapshot's; EBUSY if one is released.
 pub(super) async fn group(
     session: &Session,
     name: &GroupName,
@@ -103,6 +106,14 @@ pub(super) async fn group(
     };
     check_members(&map, &group, &set)?;
     let (disks, image_snapshot) = (member_disks(session, &set).await?, set.image_snapshot());
+    if let Some(disk) = disks.iter().find(|disk| disk.lu.released && group.rollback.is_none()) {
+        let why = format!(
+            "logical unit {} is released, and the rollback would serve it again; first: {}",
+            disk.spec,
+            command!("lus lu reacquire {}", disk.spec)
+        );
+        return Err(Failure::new(Errno::EBUSY, why));
+    }
     let hosts = logged_in_hosts(session, &map, &set.members).await?;
     for disk in &disks {
         disk.check_copy(session, Cause::Rollback, really).await?;
@@ -124,6 +135,9 @@ pub(super) async fn group(
         require_room(session, together, &image_snapshot).await?;
     }
     require_claimed(session, &map, &group)?;
+    if !hosts.is_empty() && group.rollback.is_none() {
+        writers::require_none(session, &map, &set.members).await?;
+    }
     // A refusal should come before any member has lost its copy.
     for disk in &disks {
         disk.until_transfer_ends().await?;

@@ -139,8 +139,8 @@ pub(super) fn check_unscheduled(map: &LusMap, id: &LuId) -> Result<()> {
         return Ok(());
     };
     let purge = match scope {
-        SnapshotScope::Group(name) => command!("lus lu group snap purge {}", name),
-        SnapshotScope::Lu(_) => command!("lus lu snap purge {}", lu),
+        SnapshotScope::Group(name) => command!("lus lu group snap purge {} --confirm data-loss", name),
+        SnapshotScope::Lu(_) => command!("lus lu snap purge {} --confirm data-loss", lu),
     };
     let remove = "lus lu schedule rm ".to_owned() + &map.scope_arguments(scope);
     let why = format!(

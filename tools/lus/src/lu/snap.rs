@@ -18,17 +18,16 @@ use super::hold::{self, HOLD_EXAMPLES, Tag};
 use super::resync::Cause;
 use super::{family, marks};
 use crate::cli::error::{Failure, Kind, Result};
-use crate::cli::fail_if_exists::{FailIfExists, creation};
+use crate::cli::existing::{IfExists, creation};
 use crate::cli::options::Really;
-use crate::cli::output::{Reply, count};
+use crate::cli::output::{Reply, count, first_few};
 use crate::cluster::daemons;
 use crate::cluster::session::Session;
 
 const CREATE_EXAMPLES: &str = "Examples:\
  \n    lus lu snap create rbd/web1 monday\
- \n    lus lu snap create rbd/web1@monday --fail-if-exists\
- \n\nIf the snapshot exists, the command succeeds and leaves its older data. A script that may roll back to it should pass \
- --fail-if-exists.\
+ \n    lus lu snap create rbd/web1@monday\
+ \n\nIf the snapshot exists, the command fails with EEXIST.\
  \n\nHosts can keep using the disk. The snapshot contains all completed writes, but no data that is still in the \
  hosts' caches. For a clean file system, freeze it first (fsfreeze).\
  \n\nIf the owner refuses the snapshot, as behind slow writes, the command retries for two minutes, and then fails with EBUSY.";
@@ -43,14 +42,15 @@ const RM_EXAMPLES: &str = "Examples:\
  for its transfer.";
 
 const PURGE_EXAMPLES: &str = "Examples:\
- \n    lus lu snap purge rbd/web1\
+ \n    lus lu snap purge rbd/web1                          only list the snapshots\
+ \n    lus lu snap purge rbd/web1 --confirm data-loss\
  \n\nIf any snapshot has clones, is held or is protected, the command fails and removes no snapshots.";
 
 const ROLLBACK_EXAMPLES: &str = "Examples:\
  \n    lus lu snap rollback rbd/web1 monday                            only list the affected hosts\
  \n    lus lu snap rollback rbd/web1 monday --yes-i-really-mean-it\
  \n\nUnmount the disk on all hosts first: a mounted file system does not notice the rollback and corrupts the \
- data. The disk reports NOT READY, and NVMe hosts wait, until the rollback is complete. That takes minutes for a large disk, even an empty one; a clone (lus lu clone) is ready at once. If the command is interrupted, the \
+ data. The command watches the disk for 6 s, and fails with EBUSY if a host writes. It cannot see an idle mount. The disk reports NOT READY, and NVMe hosts wait, until the rollback is complete. That takes minutes for a large disk, even an empty one; a clone (lus lu clone) is ready at once. If the command is interrupted, the \
  disk stays not ready until you repeat the command.";
 
 /// The flag that removes a snapshot which rbd-mirror still needs.
@@ -59,6 +59,35 @@ pub(crate) struct IgnoreMirror {
     /// Do not wait for readers; if rbd-mirror still needs the snapshot after its running transfer, replace the copy of the mirrored disk with a new one
     #[arg(long = "yes-i-really-mean-it")]
     pub(super) yes: bool,
+}
+
+/// The confirmation of a purge.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct PurgeConfirmation {
+    /// Delete the snapshots, which the command only lists without this option or --yes-i-really-mean-it
+    #[arg(long, value_name = "RISK", value_parser = ["data-loss"])]
+    confirm: Option<String>,
+    #[command(flatten)]
+    pub(super) force: IgnoreMirror,
+}
+
+impl PurgeConfirmation {
+    pub(super) fn is_given(&self) -> bool {
+        self.confirm.is_some() || self.force.yes
+    }
+
+    /// Fails with EPERM and the `names` of the snapshots of `owner`, if it has any.
+    pub(super) fn refuse<'a>(owner: &str, names: impl ExactSizeIterator<Item = &'a String>) -> Result<()> {
+        if names.len() == 0 {
+            return Ok(());
+        }
+        let why = format!(
+            "this will *PERMANENTLY DELETE* {} of {owner}: {}; to proceed, pass --confirm data-loss",
+            count(names.len(), "snapshot"),
+            first_few(names.map(|name| printable(name).to_string()))
+        );
+        Err(Failure::new(Errno::EPERM, why))
+    }
 }
 
 /// The subcommands of `lus lu snap`.
@@ -74,7 +103,7 @@ pub(crate) enum SnapCommand {
         #[arg(value_name = "NAME", value_parser = snapshot_name)]
         snapshot: String,
         #[command(flatten)]
-        if_exists: FailIfExists,
+        if_exists: IfExists,
     },
     /// List the snapshots of a logical unit, or of all
     Ls {
@@ -101,7 +130,7 @@ pub(crate) enum SnapCommand {
         #[arg(value_name = "LU")]
         lu: LuName,
         #[command(flatten)]
-        force: IgnoreMirror,
+        purge: PurgeConfirmation,
     },
     /// Keep a snapshot from being removed, as during a backup
     #[command(after_long_help = HOLD_EXAMPLES)]
@@ -151,14 +180,15 @@ impl SnapCommand {
     pub(crate) async fn run(&self, session: &Session) -> Result<Reply> {
         match self {
             Self::Create { lu, snapshot, if_exists } => {
-                if_exists.check(Disk::find(session, lu).await?.create(session, snapshot).await?)
+                let reply = Disk::find(session, lu).await?.create(session, snapshot).await?;
+                if_exists.check(reply, async { Ok(false) }).await
             }
             Self::Ls { lu: Some(lu) } => list::of_disk(session, lu).await,
             Self::Ls { lu: None } => list::of_all(session).await,
             Self::Rm { lu, snapshot, force } => {
                 Disk::find(session, lu).await?.remove(session, snapshot, force.yes).await
             }
-            Self::Purge { lu, force } => Disk::find(session, lu).await?.purge(session, force.yes).await,
+            Self::Purge { lu, purge } => Disk::find(session, lu).await?.purge(session, purge).await,
             Self::Hold { lu, snapshot, tag } => tag.hold(session, lu, snapshot).await,
             Self::Release { lu, snapshot, tag } => tag.release(session, lu, snapshot).await,
             Self::Holds { lu } => hold::list(session, lu.as_ref()).await,
@@ -213,7 +243,7 @@ impl Disk {
         let created = || creation(false, format!("snapshot '{spec}@{name}' created"));
         let found = async || {
             let made = Timestamp(self.snapshot(name).await?.created_us);
-            Ok(match session.is_repeated() {
+            Ok(match session.has_made(made) {
                 true => created(),
                 false => creation(true, format!("snapshot '{spec}@{name}' already exists, made {made}")),
             })
@@ -222,6 +252,7 @@ impl Disk {
         if self.snapshots().await?.iter().any(|snapshot| snapshot.name == name) {
             return found().await;
         }
+        lus_map::check_new_name("snapshot name", name)?;
         if let Some(why) = marks::unfinished_rollback(&self.pool, spec, &self.image_id).await? {
             return Err(Failure::new(Errno::EBUSY, why));
         }
@@ -281,9 +312,13 @@ impl Disk {
         Ok(Reply::done(format!("snapshot '{}@{name}' removed", self.spec)))
     }
 
-    async fn purge(&self, session: &Session, force: bool) -> Result<Reply> {
+    async fn purge(&self, session: &Session, purge: &PurgeConfirmation) -> Result<Reply> {
         let snapshots = self.snapshots().await?;
-        self.remove_all(session, &snapshots, SnapshotEntry::is_half_removed, force).await?;
+        if !purge.is_given() {
+            self.check_removable(session, &snapshots).await?;
+            PurgeConfirmation::refuse(&self.spec.to_string(), snapshots.iter().map(|it| &it.name))?;
+        }
+        self.remove_all(session, &snapshots, SnapshotEntry::is_half_removed, purge.force.yes).await?;
         Ok(Reply::done(format!("{} of '{}' removed", count(snapshots.len(), "snapshot"), self.spec)))
     }
 
@@ -296,10 +331,7 @@ impl Disk {
         also: fn(&SnapshotEntry) -> bool,
         force: bool,
     ) -> Result<()> {
-        for snapshot in snapshots {
-            self.check_unused(session, snapshot).await?;
-        }
-        let scheduled = self.sets_of(session, snapshots).await?;
+        let scheduled = self.check_removable(session, snapshots).await?;
         let mut entries = self.pool.snapshot_entries(&self.image_id).await?;
         entries.retain(|entry| also(entry) || snapshots.iter().any(|it| entry.is_named(&it.name)));
         if entries.is_empty() {
@@ -348,6 +380,18 @@ impl Disk {
         Ok(())
     }
 
+    /// Fails with EBUSY unless each of `snapshots` can be removed. Returns the catalog entries of the scheduled ones.
+    async fn check_removable(
+        &self,
+        session: &Session,
+        snapshots: &[ImageSnapshot],
+    ) -> Result<Vec<SnapshotSet>> {
+        for snapshot in snapshots {
+            self.check_unused(session, snapshot).await?;
+        }
+        self.sets_of(session, snapshots).await
+    }
+
     /// Fails with EBUSY if the snapshot is held, has clones or is protected.
     pub(super) async fn check_unused(&self, session: &Session, snapshot: &ImageSnapshot) -> Result<()> {
         self.check_not_held(session, &snapshot.name).await?;
@@ -387,7 +431,7 @@ impl Disk {
             if let (SnapshotScope::Group(group), Some(set)) = (&scope, sets.first()) {
                 let remove = match sets.len() {
                     1 => command!("lus lu group snap rm {} {}", group, set.name),
-                    _ => command!("lus lu group snap purge {}", group),
+                    _ => command!("lus lu group snap purge {} --confirm data-loss", group),
                 };
                 let why = format!(
                     "snapshot {}@{} belongs to disk group {group}; first: {remove}",

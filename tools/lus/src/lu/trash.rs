@@ -1,41 +1,76 @@
 //! `lus lu trash` and `lus lu restore`: moves an LU's image to the RBD trash, and restores it as the same disk.
 //!
 //! Invariant: the LU stays in the map while its image is in the trash, and the image keeps its id. A restore therefore
-//! recreates neither.
+//! recreates neither. The image has the LU's [`mappings`] before the map loses them.
 
-use lus_map::{Backend, LuName, advice, change, command};
+mod mappings;
+
+use std::collections::BTreeSet;
+
+use lus_map::change::lu::FoundImage;
+use lus_map::{Backend, Change, LuName, LusMap, Origin, Refusal, advice, change, command};
 use lusd_ceph::{Errno, ImageLocation, TrashSource};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::disk::no_such_lu;
-use super::release::{RELEASE_POLL, RELEASE_WAIT, claim_if_image, reacquire, until_free};
+use super::disk::{Disk, no_such_lu};
+use super::release::{RELEASE_POLL, RELEASE_WAIT, reacquire_by, until_free};
 use crate::cli::error::{Failure, Result, trash_hint};
-use crate::cli::output::{Reply, print_stderr};
+use crate::cli::output::{Reply, first_few};
 use crate::cluster::image;
 use crate::cluster::session::Session;
 
 /// Unmaps an LU and moves its image to the trash.
 ///
 /// # Errors
-/// ENOENT; EINVAL for an LU without an image; EBUSY if it is mapped and `really` is not set, or if a client keeps its
-/// image open.
+/// ENOENT; EINVAL for an LU without an image; EBUSY if it is mapped and `really` is not set, if it is mirrored, or if a
+/// client keeps its image open.
 pub(super) async fn trash(session: &Session, name: &LuName, really: bool) -> Result<Reply> {
-    if let Some(map) = session.map_if_any().await? {
-        change::lu::trash(&map, &session.store().origin(), name, really)?;
+    let map = session.map_if_any().await?.ok_or_else(|| no_such_lu(name))?;
+    let lu = map.lu_by_current_name(name).ok_or_else(|| no_such_lu(name))?;
+    let saved = mappings::of(&map, lu.id);
+    match change::lu::trash(&map, &session.store().origin(), name, really) {
+        Err(Refusal::LuInUse { .. }) => {
+            let why = format!(
+                "logical unit {name} is mapped as {}; unmount it, and pass --yes-i-really-mean-it to unmap it until it \
+                 is restored",
+                first_few(saved.iter().map(mappings::Mapping::describe))
+            );
+            return Err(Failure::new(Errno::EBUSY, why));
+        }
+        checked => checked?,
+    };
+    let disk = Disk::of(session, map.clone(), lu.clone()).await?;
+    // librbd disables mirroring when it moves an image to the trash, and a restore does not enable it.
+    if !disk.pool.mirrored_images(std::slice::from_ref(&disk.image_id)).await?.is_empty() {
+        let why = format!(
+            "image {name} is mirrored, and the trash would delete its copy at the other site for good; first: {}",
+            command!("rbd mirror image disable {}", name)
+        );
+        return Err(Failure::new(Errno::EBUSY, why));
     }
-    claim_if_image(session, name).await?;
-    let changed = session.change(|map, origin| change::lu::trash(map, origin, name, really)).await?;
+    session.claimed()?;
+    if lu.trashed.is_none() {
+        match mappings::store(&disk.pool, &disk.image_id, lu, &saved).await {
+            // The loop below explains a missing image.
+            Err(failure) if failure.errno == Errno::ENOENT => {}
+            stored => stored?,
+        }
+    }
+    let changed = session.change(|map, origin| {
+        if mappings::of(map, lu.id) != saved {
+            return Err(Refusal::Invalid {
+                what: "mappings",
+                why: "they have just changed; repeat the command".to_owned(),
+            });
+        }
+        change::lu::trash(map, origin, name, really)
+    });
+    let changed = changed.await?;
     let lu = changed.map.lu_by_current_name(name).ok_or_else(|| no_such_lu(name))?;
     let Backend::Rbd { image: spec, image_id } = &lu.backend else { return Err(no_such_lu(name)) };
-    let pool = image::pool_of(&session.cluster, lu, spec).await?;
+    let pool = disk.pool;
     until_free(&pool, image_id, &changed.map, name).await?;
-    // librbd disables mirroring when it moves an image to the trash, and a restore does not enable it.
-    if !pool.mirrored_images(std::slice::from_ref(image_id)).await?.is_empty() {
-        print_stderr(format_args!(
-            "mirroring of {spec} is turned off, so the other site drops its copy; to mirror it again after a restore: {}",
-            command!("rbd mirror image enable {} snapshot", spec)
-        ));
-    }
     let deadline = Instant::now() + RELEASE_WAIT;
     loop {
         let current = match pool.find_images(std::slice::from_ref(image_id)).await?.pop() {
@@ -82,13 +117,15 @@ pub(super) async fn trash(session: &Session, name: &LuName, really: bool) -> Res
     Ok(changed.into_reply().note(trash_hint(name)))
 }
 
-/// Restores an LU's image from the trash and serves the LU again.
+/// Restores an LU's image from the trash and serves the LU again, with its mappings unless it is to stay `unmapped`.
 ///
 /// # Errors
-/// ENOENT if the trash was purged; EEXIST if another image has taken its name.
-pub(super) async fn restore(session: &Session, name: &LuName) -> Result<Reply> {
+/// ENOENT if the trash was purged; EEXIST if another image has taken its name. The refusal of a mapping, after the
+/// LU and its other mappings are back.
+pub(super) async fn restore(session: &Session, name: &LuName, unmapped: bool) -> Result<Reply> {
     let map = session.map_if_any().await?;
     let lu = map.as_ref().and_then(|map| map.lu_named(name)).ok_or_else(|| no_such_lu(name))?;
+    let (mut saved, mut keeper) = (Vec::new(), None);
     if let Backend::Rbd { image: spec, image_id } = &lu.backend {
         let pool = image::pool_of(&session.cluster, lu, spec).await?;
         if let Some(ImageLocation::Trash { name: old, by: TrashSource::User | TrashSource::Other }) =
@@ -108,6 +145,55 @@ pub(super) async fn restore(session: &Session, name: &LuName) -> Result<Reply> {
                 _ => error.into(),
             })?;
         }
+        if lu.trashed.is_some() && !unmapped {
+            saved = match mappings::read(&pool, image_id, lu).await {
+                Err(failure) if failure.errno == Errno::ENOENT => Vec::new(),
+                read => read?,
+            };
+        }
+        keeper = Some((pool, image_id));
     }
-    reacquire(session, name, None, false).await
+    let targets = BTreeSet::from_iter(saved.iter().filter_map(mappings::Mapping::target));
+    let logins = session.logins(&Vec::from_iter(targets)).await?;
+    // The result of each mapping, in the attempt that commits.
+    let results = Mutex::new(Vec::new());
+    let intent = |map: &LusMap, origin: &Origin, found: &FoundImage| {
+        results.lock().clear();
+        let (current, message) =
+            (LuName::Rbd(found.image.clone()), format!("logical unit '{name}' is restored"));
+        let steps = [None].into_iter().chain(saved.iter().map(Some)).map(|mapping| {
+            let (current, logins, results) = (&current, &logins, &results);
+            move |map: &LusMap, origin: &Origin| {
+                let Some(mapping) = mapping else {
+                    return change::lu::reacquire(map, origin, name, Some(found));
+                };
+                let result = mapping.restore(map, origin, current, logins);
+                results.lock().push(result.clone().map(|it| it.map(drop)));
+                Ok(result.and_then(|it| it.ok()).unwrap_or(Change::Already { message: String::new() }))
+            }
+        });
+        match saved.is_empty() {
+            true => change::lu::reacquire(map, origin, name, Some(found)),
+            false => change::together(map, origin, &format!("lu restore {name}"), &message, steps),
+        }
+    };
+    let mut reply = reacquire_by(session, name, None, false, intent).await?;
+    if let Some((pool, image_id)) = keeper {
+        // Mappings that stay in the image apply only while the LU is in the trash, and the next trash replaces them.
+        let _ = mappings::store(&pool, image_id, lu, &[]).await;
+    }
+    let mut refusals = Vec::new();
+    for (mapping, result) in saved.iter().map(mappings::Mapping::describe).zip(results.into_inner()) {
+        match result {
+            Some(Ok(())) => reply = reply.note(format!("mapped again as {mapping}")),
+            None => reply = reply.note(format!("not mapped as {mapping}, which has been removed since")),
+            Some(Err(refusal)) => {
+                let errno = Errno::from_raw(refusal.errno());
+                refusals.push(Failure::new(errno, format!("not mapped as {mapping}: {refusal}")));
+            }
+        }
+    }
+    let failure =
+        Failure::all(refusals, "\nthe disk is restored; give it to those hosts with lus lun map").err();
+    Ok(failure.into_iter().fold(reply, Reply::with_failure))
 }

@@ -499,7 +499,7 @@ mod tests {
     fn sample_replies() -> ActivityReplies {
         let a = vec![row("iqn.x:web", "rbd/a", 200, 400_000), row("iqn.x:db", "rbd/b", 2000, 200_000)];
         let rest = Load { writes: 4, ..Load::default() };
-        let a = LoadReport { daemon: "a".into(), ms: 2000, rows: a, more: 7, rest, threads: Vec::new() };
+        let a = LoadReport { daemon: "a".into(), ms: 2000, rows: a, more: 7, rest, ..LoadReport::default() };
         let b = LoadReport {
             daemon: "b".into(),
             ms: 1000,

@@ -32,12 +32,44 @@ fn unmap_for_a_group_fails_while_its_members_keep_the_disk() {
 fn removal_from_an_open_target_does_not_claim_to_lock_the_host_out() {
     let (f, host) = (Fixture::new(), format!("{TARGET} {HOST}"));
     run(&f, &format!("target create {TARGET} --open; host add {host}; lu create null:a 4M"));
-    let fence = format!("host rm {host} --if-exists --require-ack");
+    let fence = format!("host rm {host} --if-exists");
     run(&f, &format!("lun map {TARGET} null:a --host {HOST}; {fence} --yes-i-really-mean-it"));
     run(&f, &format!("host add {host}; lun map {TARGET} null:a"));
-    assert!(f.lus(&fence).failure(1).contains("is open"));
-    assert!(run(&f, &format!("host rm {host}")).contains("can still log in"));
+    for line in
+        [fence.clone(), format!("{fence} --yes-i-really-mean-it"), format!("host rename {host} {HOST}2")]
+    {
+        assert!(f.lus(&line).failure(1).contains("is open"), "{line}");
+    }
+    assert!(run(&f, &format!("host rm {host} --keep-access")).contains("can still log in"));
     f.lus(&fence).failure(1);
+}
+
+#[test]
+fn revocation_fails_until_the_daemon_has_confirmed_it_although_it_is_stored() {
+    let f = Fixture::new();
+    run(&f, &format!("target create {TARGET}; lu create null:a 4M"));
+    let daemon = f.register("a", "10.0.0.1:0/1", &[]);
+    run(&f, &format!("lun map {TARGET} null:a"));
+    let unmap = format!("lun unmap {TARGET} null:a --if-exists");
+    for _ in 0..2 {
+        f.lus(&unmap).unconfirmed();
+        assert_eq!(f.lus("lun ls -f json").json(), json!([]));
+    }
+    f.confirm_as(&daemon);
+    run(&f, &unmap);
+}
+
+#[test]
+fn removal_of_a_host_or_target_that_has_a_secret_needs_a_confirmation() {
+    let (f, host) = (Fixture::new(), format!("{TARGET} {HOST}"));
+    run(
+        &f,
+        &format!("target create {TARGET}; host add {host}; host auth set {host}; target auth set {TARGET}"),
+    );
+    for removal in [format!("host rm {host}"), format!("target rm {TARGET}")] {
+        assert!(f.lus(&removal).failure(1).contains("deletes the secrets"), "{removal}");
+        run(&f, &format!("{removal} --yes-i-really-mean-it"));
+    }
 }
 
 #[test]

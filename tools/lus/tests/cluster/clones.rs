@@ -55,7 +55,7 @@ fn snap_purge_removes_nothing_while_any_snapshot_is_cloned_or_protected() {
     }
     f.lus(&format!("lu clone {gold}@cloned {vm}")).message();
     rbd(&format!("snap protect {gold}@protected"));
-    let purge = || f.lus(&format!("lu snap purge {gold}"));
+    let purge = || f.lus(&format!("lu snap purge {gold} --confirm data-loss"));
     let count = || f.lus(&format!("lu snap ls {gold} -f json")).json().as_array().unwrap().len();
 
     assert!(purge().failure(EBUSY).ends_with(&format!("lus lu flatten {vm}")));
@@ -64,6 +64,8 @@ fn snap_purge_removes_nothing_while_any_snapshot_is_cloned_or_protected() {
     assert_eq!(count(), 3);
 
     rbd(&format!("snap unprotect {gold}@protected"));
+    let unconfirmed = f.lus(&format!("lu snap purge {gold}"));
+    assert!(unconfirmed.failure(1).contains("first, cloned, protected") && count() == 3);
     assert_eq!(purge().message(), format!("3 snapshots of '{gold}' removed"));
     assert_eq!(count(), 0);
     purge().message();

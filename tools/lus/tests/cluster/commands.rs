@@ -206,11 +206,7 @@ fn rbd_disk_is_created_resized_removed_with_or_without_its_image_and_re_added() 
     assert_eq!(output.message(), format!("logical unit '{image}' created\n{NO_DAEMON}"));
     assert!(rbd(&format!("info {image}")).contains("exclusive-lock"));
     let again = f.lus(&format!("lu create {image} 64M --block-size 4096"));
-    assert!(
-        again
-            .message()
-            .starts_with(&format!("logical unit '{image}' already exists\n{NO_DAEMON}\nwarning: "))
-    );
+    assert_eq!(again.message(), format!("logical unit '{image}' already exists\n{NO_DAEMON}"));
     assert!(f.lus(&format!("lu create {image} 64M")).failure(17).contains("another block size"));
     assert!(
         f.lus(&format!("lu create {image} 65M --block-size 4096")).failure(17).contains("a size of 64 MiB")
@@ -256,7 +252,9 @@ fn rbd_disk_is_created_resized_removed_with_or_without_its_image_and_re_added() 
     f.lus(&format!("lu resize {image} 32M --yes-i-really-mean-it")).message();
     assert!(rbd(&format!("info {image}")).contains("size 32 MiB"));
 
-    assert!(f.lus(&format!("lu rm {image}")).failure(1).starts_with("Error EPERM: WARNING: "));
+    let refused = f.lus(&format!("lu rm {image}"));
+    assert!(refused.failure(1).starts_with("Error EPERM: WARNING: "));
+    assert!(refused.failure(1).ends_with(&format!("lus lu trash {image}")));
     assert_eq!(
         f.lus(&format!("lu rm {image} --keep-image")).message(),
         format!("logical unit '{image}' removed")
@@ -272,11 +270,7 @@ fn rbd_disk_is_created_resized_removed_with_or_without_its_image_and_re_added() 
         format!("logical unit '{image}' added\n{NO_DAEMON}\nhosts see a new disk: before, it had the WWN ");
     assert!(added.message().starts_with(&start), "{added:?}");
     let again = f.lus(&format!("lu add {image}"));
-    assert!(
-        again
-            .message()
-            .starts_with(&format!("logical unit '{image}' already exists\n{NO_DAEMON}\nwarning: "))
-    );
+    assert_eq!(again.message(), format!("logical unit '{image}' already exists\n{NO_DAEMON}"));
     let removed = f.lus(&format!("lu rm {image} --yes-i-really-mean-it"));
     assert_eq!(removed.message(), format!("logical unit '{image}' removed"));
     assert_eq!(run(Command::new("rbd").args(["info", &image])).code, 2);
@@ -287,7 +281,7 @@ fn rbd_disk_is_created_resized_removed_with_or_without_its_image_and_re_added() 
 fn ram_disks_are_created_resized_and_removed() {
     let f = Fixture::new();
     f.lus("lu create ram:x 64M").message();
-    assert!(f.lus("lu create ram:x 64M").message().starts_with("logical unit 'ram:x' already exists"));
+    assert!(f.lus("lu create ram:x 64M").failure(17).contains("logical unit 'ram:x' already exists"));
     assert!(f.lus("lu create ram:x 65M").failure(17).contains("another size"));
     assert!(f.lus("lu add ram:y").failure(22).contains("lus lu create ram:y SIZE"));
     assert!(f.lus("lu create ram:y 513B").failure(22).contains("not a multiple of the block size 512"));
@@ -393,7 +387,7 @@ fn lu_rm_is_refused_until_the_disks_snapshots_are_purged() {
     assert!(output.failure(39).contains(&format!("lus lu snap purge {image}")), "{output:?}");
     let info = f.lus(&format!("lu info {image} -f json")).json();
     assert_ne!(info["state"], "released", "the removal did not start");
-    f.lus(&format!("lu snap purge {image}")).message();
+    f.lus(&format!("lu snap purge {image} --confirm data-loss")).message();
     f.lus(&format!("lu rm {image} --yes-i-really-mean-it")).message();
     assert_eq!(run(Command::new("rbd").args(["info", &image])).code, 2);
 }
@@ -506,7 +500,7 @@ fn lu_create_is_refused_until_daemons_have_caps_for_the_pool() {
     let output = f.lus(&format!("daemon auth {id} --pool {IMAGES} -o -"));
     assert!(output.data().starts_with(&format!("[{entity}]\n\tkey = ")), "{output:?}");
     assert_eq!(f.lus(&format!("lu create {image} 64M")).message(), format!("logical unit '{image}' created"));
-    f.lus(&format!("lu rm {image} --yes-i-really-mean-it")).message();
+    f.lus(&format!("lu rm {image} --yes-i-really-mean-it")).unconfirmed();
     f.mon(json!({"prefix": "auth rm", "entity": entity}));
 }
 
@@ -663,7 +657,7 @@ fn lu_info_shows_state_and_lock_holder_as_they_change() {
         handle.close().await.unwrap();
         cluster.shutdown().await;
     });
-    f.lus(&format!("lu rm {image} --yes-i-really-mean-it")).message();
+    f.lus(&format!("lu rm {image} --yes-i-really-mean-it")).unconfirmed();
     assert!(f.runtime.block_on(f.records().read(&id)).unwrap().is_none(), "the record is gone with the unit");
 }
 
@@ -683,6 +677,7 @@ fn lu_rm_waits_for_the_owner_to_release_the_lu() {
     let (store, records) = (f.store(), f.records());
     let watch = f.runtime.block_on(MapWatch::start(store, WatchOptions::default())).unwrap();
     assert!(f.lus("-s").data().contains("HEALTH_OK"));
+    f.confirm_as(&(holder.daemon.clone(), up_from));
     let releasing = f.runtime.spawn(async move {
         let mut maps = watch.maps();
         maps.wait_for(|map| map.lu(&id).is_none_or(|lu| lu.released)).await.unwrap();
@@ -693,9 +688,7 @@ fn lu_rm_waits_for_the_owner_to_release_the_lu() {
     });
     let began = Instant::now();
     let output = f.lus(&format!("lu rm {image} --yes-i-really-mean-it"));
-    // The watcher has no name, so it cannot confirm the change for the daemon.
-    let removed = format!("logical unit '{image}' removed\nlus.z did not acknowledge it yet");
-    assert!(output.message().starts_with(&removed), "{output:?}");
+    assert_eq!(output.message(), format!("logical unit '{image}' removed"));
     assert!(began.elapsed() >= RELEASE_DELAY, "it waited");
     f.runtime.block_on(releasing).unwrap();
     assert_eq!(run(Command::new("rbd").args(["info", &image])).code, 2);
@@ -714,11 +707,12 @@ fn lu_rm_waits_for_an_unresponsive_daemon_to_close_the_image() {
     f.runtime.block_on(f.records().transition(&id, |record| record.claim(&holder))).unwrap();
     // Keep the image open for a while, like the lingering watch of a dead client.
     let releasing = f.runtime.spawn(async move {
-        tokio::time::sleep(Duration::from_secs(3)).await;
+        // The command first waits 10 s for the daemon's confirmation.
+        tokio::time::sleep(Duration::from_secs(14)).await;
         handle.close().await.unwrap();
         cluster.shutdown().await;
     });
-    f.lus(&format!("lu rm {image} --yes-i-really-mean-it")).message();
+    f.lus(&format!("lu rm {image} --yes-i-really-mean-it")).unconfirmed();
     f.runtime.block_on(releasing).unwrap();
     assert_eq!(run(Command::new("rbd").args(["info", &image])).code, 2);
 }

@@ -6,8 +6,10 @@ use lus_map_store::LoginStore;
 
 use crate::support::Fixture;
 
+const EBUSY: i32 = 16;
 const EEXIST: i32 = 17;
 const EINVAL: i32 = 22;
+const YES: &str = "--yes-i-really-mean-it";
 
 /// A target with the disk `null:a` for all hosts, of which `{target}-1` and `{target}-2` are connected.
 fn site(target: &str) -> Fixture {
@@ -16,6 +18,7 @@ fn site(target: &str) -> Fixture {
     f.lus("lu create null:a 1M").data();
     f.lus(&format!("lun map {target} null:a --lun 5")).data();
     let (id, up_from) = f.register("a", "127.0.0.1:0/1", &[]);
+    f.confirm_as(&(id.clone(), up_from));
     let daemon = InstanceKey { id, up_from };
     for n in 1..=2 {
         f.lus(&format!("host add {target} {target}-{n}")).data();
@@ -35,18 +38,18 @@ fn site(target: &str) -> Fixture {
     f
 }
 
-/// Runs a command in which `T` stands for the target, and compares the losses that it reports.
+/// Runs a command in which `T` stands for the target, and compares the losses that it reports. A command that has the
+/// confirmation must be refused without it.
 #[track_caller]
 fn assert_losses(f: &Fixture, target: &str, line: &str, expected: &[&str]) {
-    let done = f.lus(&line.replace(" T", &format!(" {target}")));
+    let line = line.replace(" T", &format!(" {target}"));
+    if line.contains(YES) {
+        f.lus(&line.replace(YES, "")).failure(EBUSY);
+    }
+    let done = f.lus(&line);
     done.data();
     let said = done.stderr.replace(target, "T").replace(" of target T", "");
-    // The daemon exists only in the map, so it confirms nothing.
-    let is_preview = line.contains("--dry-run");
-    let when = if is_preview { "" } else { ", once all daemons have the change" };
-    let expected = Vec::from_iter(expected.iter().map(|loss| format!("{loss}{when}")));
     assert_eq!(Vec::from_iter(said.lines().filter_map(|it| it.strip_prefix("connected host "))), expected);
-    assert!(is_preview || expected.is_empty() || said.contains("lus.a did not acknowledge it yet"), "{said}");
 }
 
 #[test]
@@ -60,7 +63,7 @@ fn mapping_is_replaced_in_one_epoch_and_keeps_its_lun() {
     for (options, epochs, losses) in [
         ("--group both", 1, &[][..]),
         ("--group both --replace", 0, &[]),
-        ("--host T-1 --replace", 1, &["T-2 loses null:a (LUN 5)"]),
+        ("--host T-1 --replace --yes-i-really-mean-it", 1, &["T-2 loses null:a (LUN 5)"]),
         ("--host T-2 --replace", 1, &[]),
         ("--host T-1 --replace --read-only", 1, &["T-1 can no longer write to null:a (LUN 5)"]),
         ("--replace", 1, &[]),
@@ -73,7 +76,7 @@ fn mapping_is_replaced_in_one_epoch_and_keeps_its_lun() {
     assert_eq!(f.lus("lun ls nqn.s -f json").json(), expected);
     assert!(!f.lus("lun ls nqn.s").stderr.contains("kept free"));
     assert!(f.lus("lun map nqn.s null:a --host nqn.s-1").failure(EEXIST).contains("lose the disk"));
-    assert!(f.lus("host rm nqn.s nqn.s-1").stderr.contains("keys and address rules do not return"));
+    assert!(f.lus(&format!("host rm nqn.s nqn.s-1 {YES}")).stderr.contains("its keys do not return"));
 }
 
 #[test]
@@ -83,18 +86,43 @@ fn commands_name_only_the_connected_hosts_that_they_cut_off() {
     let check = |line: &str, losses: &[&str]| assert_losses(&f, target, line, losses);
     check("host add T T-3", &[]);
     check("target allow T 127.0.0.0/24", &[]);
-    check("target allow T 127.0.0.1", &["T-2 loses any path from 127.0.0.2"]);
+    check(&format!("target allow T 127.0.0.1 {YES}"), &["T-2 loses any path from 127.0.0.2"]);
     check("target allow T --off", &[]);
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, format!("targets: [{{name: {target}, allow: [127.0.0.1]}}]\n")).unwrap();
+    let refused = f.lus(&format!("apply -i {}", file.path().display()));
+    assert!(
+        refused.failure(EBUSY).contains("-2 is connected") && !refused.stderr.contains("-1 is connected")
+    );
     check("host portals T T-1 192.0.2.1", &["T-1 loses any path to 127.0.1.1"]);
     check("lun unmap T null:a", &["T-1 loses null:a (LUN 5)", "T-2 loses null:a (LUN 5)"]);
     check("lun map T null:a --host T-1", &[]);
     check("lun map T null:a --host T-3 --lun 6", &[]);
     assert!(f.lus(&format!("lun map {target} null:a --replace")).failure(EINVAL).contains("--lun"));
     check("host rm T T-2", &["T-2 loses its access"]);
-    let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&file, "disks: [{name: 'null:a'}]\n").unwrap();
     check(&format!("apply -i {} --prune --dry-run", file.path().display()), &["T-1 loses its access"]);
     check("lu access null:a read-only", &["T-1 can no longer write to null:a (LUN 5)"]);
     check("lu rm null:a --yes-i-really-mean-it", &["T-1 loses null:a (LUN 5)"]);
     check("target rm T --yes-i-really-mean-it", &["T-1 loses its access"]);
+}
+
+#[test]
+fn connected_host_is_not_forgotten() {
+    let f = site("nqn.s");
+    for host in ["nqn.s-1", "*"] {
+        assert!(f.lus(&format!("host forget nqn.s {host} {YES}")).failure(EBUSY).contains("nqn.s-1"));
+    }
+    f.lus(&format!("host forget nqn.s nqn.s-3 {YES}")).data();
+}
+
+#[test]
+fn apply_asks_before_it_prunes_the_lun_of_a_connected_host() {
+    let f = site("nqn.s");
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, "disks: ['null:a']\ntargets: [{name: nqn.s, hosts: [nqn.s-1, nqn.s-2]}]\n")
+        .unwrap();
+    let line = format!("apply -i {} --prune", file.path().display());
+    assert!(f.lus(&line).failure(EBUSY).contains("would lose null:a (LUN 5)"));
+    f.lus(&format!("{line} --confirm disruption")).data();
 }

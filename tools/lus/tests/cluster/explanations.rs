@@ -25,7 +25,7 @@ fn release_with_another_tag_names_the_remaining_hold() {
     let release = |tag: &str| f.lus(&format!("lu snap release {disk} s --tag {tag}"));
     assert!(release("weekly").message().contains("still held by 'nightly'"));
     assert!(!release("nightly").message().contains("still held"));
-    f.lus(&format!("lu snap purge {disk}")).data();
+    f.lus(&format!("lu snap purge {disk} --confirm data-loss")).data();
     f.lus(&format!("lu rm {disk} --yes-i-really-mean-it")).data();
 }
 

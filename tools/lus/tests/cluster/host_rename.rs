@@ -79,8 +79,8 @@ fn new_name_does_not_get_a_disk_under_a_lun_at_which_it_may_have_another() {
     // This daemon never reports its logins, so any host may have kept its device.
     f.register("a", "127.0.0.1:0/1", &[]);
     run(&f, "lun map iqn.t null:a --host iqn.a; lun map iqn.t null:b --host iqn.b");
-    run(&f, "host rm iqn.t iqn.b --yes-i-really-mean-it");
+    f.lus("host rm iqn.t iqn.b --yes-i-really-mean-it").unconfirmed();
     assert!(f.lus("host rename iqn.t iqn.a iqn.b").failure(16).contains("null:b"));
-    run(&f, "host rename iqn.t iqn.a iqn.b --yes-i-really-mean-it");
+    f.lus("host rename iqn.t iqn.a iqn.b --yes-i-really-mean-it").unconfirmed();
     assert!(f.lus("lun ls iqn.t --host iqn.b").data().contains("null:a"));
 }

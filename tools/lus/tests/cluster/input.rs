@@ -57,3 +57,19 @@ fn lio_import_keeps_nonstandard_iqns_and_each_block_size_and_reports_a_changed_d
         rbd(&format!("rm --no-progress {image}"));
     }
 }
+
+#[test]
+fn import_asks_before_another_image_gets_the_wwn_of_a_deleted_disk() {
+    let (f, file) = (Fixture::new(), tempfile::NamedTempFile::new().unwrap());
+    let disk = format!("{}/{}", crate::support::IMAGES, unique("successor"));
+    std::fs::write(&file, json!({"version": 11, "disks": {&disk: {"wwn": "5"}}}).to_string()).unwrap();
+    let import = format!("import ceph-iscsi {}", file.path().display());
+    for is_successor in [false, true] {
+        rbd(&format!("create --size 4M {disk}"));
+        if is_successor {
+            assert!(f.lus(&import).failure(1).contains("a deleted disk"));
+        }
+        f.lus(&format!("{import} {}", if is_successor { "--confirm wider-access" } else { "" })).data();
+        f.lus(&format!("lu rm {disk} --yes-i-really-mean-it")).data();
+    }
+}

@@ -4,8 +4,8 @@ use lus_map::backup::Backup;
 use lus_map::change::lu::AddLu;
 use lus_map::change::lun::MapLun;
 use lus_map::record::{Registration, Reservations};
-use lus_map::{Backend, Change, Login, Logins, LuId, LuName, Lun, LusMap, MAP_OBJECT, change};
-use lus_map_store::LoginStore;
+use lus_map::{Backend, Change, Login, Logins, LuId, LuName, Lun, LusMap, MAP_OBJECT, Secrets, change};
+use lus_map_store::{CopyStore, LoginStore};
 use lusd_ceph::{OwnerNote, WriteOp};
 use serde_json::json;
 use tempfile::TempDir;
@@ -337,7 +337,7 @@ fn number_that_the_backup_has_in_quarantine_is_held_after_a_loss() {
     let mut site = Site::new();
     site.log_in();
     let old = site.mapped("old", TARGET, "--lun 0");
-    site.run(&format!("lun unmap {TARGET} {old}"));
+    site.f.lus(&format!("lun unmap {TARGET} {old}")).unconfirmed();
     site.back_up("nightly");
     site.lose_map();
     site.restore("nightly");
@@ -407,4 +407,29 @@ fn unreserve_clears_reservations_that_only_the_image_has() {
     assert!(site.run(&format!("lu unreserve {disk} {SURE}")).contains("1 registration"));
     let notes = site.f.runtime.block_on(images.owner_notes(image_id)).unwrap();
     assert_eq!(notes.get(OwnerNote::Reservations), None);
+}
+
+#[test]
+fn restore_compares_with_the_newest_copy_of_a_daemon_and_offers_it() {
+    let mut site = Site::new();
+    site.run(&format!("host add {TARGET} {HOST}"));
+    site.mapped("shared", TARGET, "");
+    site.back_up("nightly");
+    let older = site.f.runtime.block_on(site.f.store().load()).unwrap();
+    site.run(&format!("host rm {TARGET} {HOST} {SURE}"));
+    let newer = site.f.runtime.block_on(site.f.store().load()).unwrap();
+    let copies = site.f.runtime.block_on(CopyStore::open(site.f.cluster(), &site.f.map_pool)).unwrap();
+    let save = format!("map backup --from-daemon {}", site.path("newest"));
+    for (daemon, map) in [("cut-off", older), ("b", newer)] {
+        site.f.lus(&save).failure(2);
+        let (daemon, secrets) = (daemon.parse().unwrap(), Secrets::new(Default::default()));
+        site.f.runtime.block_on(copies.store(&daemon, &map, &secrets)).unwrap();
+    }
+    site.lose_map();
+    let refused = site.f.lus(&format!("map restore {}", site.path("nightly")));
+    assert!([HOST, "lus.b still has"].iter().all(|it| refused.failure(1).contains(it)), "{refused:?}");
+    site.run(&save);
+    assert!(!site.run(&format!("map restore {}", site.path("newest"))).contains("no map to compare"));
+    assert!(!site.f.lus(&format!("host ls {TARGET}")).data().contains(HOST));
+    assert!(site.f.runtime.block_on(copies.all()).unwrap().is_empty());
 }

@@ -15,26 +15,48 @@ fn renamed_disk(f: &Fixture) -> [String; 2] {
 }
 
 fn remove(f: &Fixture, disk: &str) {
-    assert!(f.lus(&format!("lu snap purge {disk}")).message().starts_with("1 snapshot of"));
+    assert!(
+        f.lus(&format!("lu snap purge {disk} --confirm data-loss")).message().starts_with("1 snapshot of")
+    );
     f.lus(&format!("lu rm {disk} {REALLY}")).message();
 }
 
 #[test]
-fn reply_to_a_former_name_names_the_disk_that_was_changed() {
+fn former_name_only_shows_the_disk_or_ends_access_to_it() {
     let f = Fixture::new();
     let [old, new] = renamed_disk(&f);
     f.lus(&format!("target create {TARGET}")).message();
+    let before = f.lus("export").data().to_owned();
     for line in [
         format!("lun map {TARGET} {old}"),
-        format!("lun unmap {TARGET} {old}"),
         format!("lu access {old} read-write"),
         format!("lu limit {old} --iops 50"),
+        format!("lu resize {old} 16M"),
+        format!("lu rename {old} {new}2"),
+        format!("lu clone {old}@monday {new}2"),
+        format!("lu snap create {old} tuesday"),
+        format!("lu snap rm {old} monday --if-exists"),
+        format!("lu snap purge {old} {REALLY}"),
+        format!("lu snap rollback {old} monday {REALLY}"),
+        format!("lu schedule add {old} --every 1h --keep 1"),
+        format!("lu group add db {old}"),
+    ] {
+        assert!(f.lus(&line).failure(2).ends_with(&format!("that disk is now called {new}")), "{line}");
+    }
+    assert_eq!(f.lus("export").data(), before);
+    for line in [format!("lu info {old}"), format!("lu snap ls {old}"), format!("lu limit {old}")] {
+        f.lus(&line).data();
+    }
+    f.lus(&format!("lun map {TARGET} {new}")).message();
+    for line in [
+        format!("lun map {TARGET} {old} --replace --read-only"),
+        format!("lun unmap {TARGET} {old}"),
+        format!("lu access {old} read-only"),
         format!("lu rename {old} {new}"),
     ] {
         let output = f.lus(&line);
         let (note, reply) = output.message().split_once('\n').unwrap();
-        assert!(note.starts_with(&format!("logical unit '{old}' is now called '{new}'")), "{note}");
-        assert!(note.ends_with(&format!("lus lu forget-names {new}")), "{note}");
+        assert_eq!(note, format!("logical unit '{old}' is now called '{new}'"));
         assert!(reply.contains(&new) && !reply.contains(&old), "{line}: {reply}");
     }
     remove(&f, &new);
@@ -46,10 +68,10 @@ fn former_name_ends_for_good_when_an_image_takes_it() {
     let [old, new] = renamed_disk(&f);
     f.lus(&format!("target create {TARGET}")).message();
     rbd(&format!("create {old} --size 8M"));
-    let refused = f.lus(&format!("lun map {TARGET} {old}"));
+    let refused = f.lus(&format!("lun unmap {TARGET} {old}"));
     assert!(refused.failure(2).contains(&format!("now called {new}")), "{refused:?}");
     rbd(&format!("rm --no-progress {old}"));
-    f.lus(&format!("lu snap purge {old}")).failure(2);
+    f.lus(&format!("lu info {old}")).failure(2);
     remove(&f, &new);
 }
 
@@ -59,7 +81,7 @@ fn former_name_ends_for_good_when_another_disk_takes_it() {
     let [old, new] = renamed_disk(&f);
     f.lus(&format!("lu create {old} 8M")).message();
     f.lus(&format!("lu rm {old} {REALLY}")).message();
-    f.lus(&format!("lu snap purge {old}")).failure(2);
+    f.lus(&format!("lu info {old}")).failure(2);
     remove(&f, &new);
 }
 

@@ -83,7 +83,11 @@ fn first_small_write_to_a_clone_copies_one_of_its_own_objects() {
         assert_eq!(stored_bytes(&f, clone), copied);
         assert_content(&f, clone, &data);
     }
-    assert!(f.lus(&format!("lu clone {gold} {small} --object-size 1M")).message().contains("already exists"));
+    assert!(
+        f.lus(&format!("lu clone {gold} {small} --object-size 1M"))
+            .failure(EEXIST)
+            .contains("already exists")
+    );
     assert!(
         f.lus(&format!("lu clone {gold} {usual} --object-size 1M")).failure(EEXIST).contains("objects of 4")
     );

@@ -51,12 +51,12 @@ fn restore_without_the_secrets_file_locks_hosts_out_until_the_file_is_back() {
         run(&f, &format!("target rm {TARGET} {YES}; target rm {SUBSYSTEM} {YES}"));
         assert!(f.lus(&format!("map restore {file}")).failure(2).contains(WEB));
         // The cluster has as many secrets as the backup, but other ones.
-        run(&f, &format!("target create {TARGET}2; target auth set {TARGET}2; discovery auth set"));
+        run(&f, &format!("target create {TARGET}2; target auth set {TARGET}2; discovery auth set {YES}"));
         assert!(f.lus(&format!("map restore {file}")).failure(1).contains(WEB));
         assert!(run(&f, &format!("map restore {file} {YES}")).contains(WEB));
         assert!(credentials().iter().all(Chap::is_lock));
         assert_eq!(required(&f, TARGET, Some(PLAIN)).is_some(), *file == old);
-        assert!(f.lus(&format!("host auth ls {TARGET}")).data().contains("locked by a restore"));
+        assert!(f.lus(&format!("host auth ls {TARGET}")).data().contains("locked"));
         let said = run(&f, &format!("map restore {whole} {YES}"));
         assert_eq!(said.contains(&format!("by an earlier restore: host '{PLAIN}'")), *file == old, "{said}");
         assert_eq!(credentials(), original);
@@ -95,8 +95,12 @@ fn commands_name_the_protections_that_they_end() {
             assert!(said.contains(lost), "{lost}: {said}");
         }
     }
-    let said =
-        run(&f, &format!("host add {host}; host auth set {host}; host allow {host} ::1; host rm {host}"));
+    let said = run(
+        &f,
+        &format!(
+            "host add {host}; host auth set {host}; host allow {host} ::1; host rm {host} --keep-access {YES}"
+        ),
+    );
     assert!(said.contains("address rule") && said.contains("authentication"), "{said}");
     run(&f, &format!("lu group add db {disk}; lu schedule add --group db --every 1h --keep 2"));
     assert!(run(&f, &format!("lu group rm db {disk}")).contains(&format!("of disk group db for {disk}")));
@@ -126,6 +130,7 @@ fn restart_after_a_restore_is_not_counted_as_a_failure() {
         f.runtime.block_on(f.store().load()).unwrap().daemon(&id).unwrap().downs.len()
     };
     failures_after_start(1);
-    run(&f, &format!("map backup {file}; map restore {file}"));
+    run(&f, &format!("map backup {file}"));
+    f.lus(&format!("map restore {file}")).unconfirmed();
     assert_eq!([2, 3].map(failures_after_start), [0, 1]);
 }

@@ -72,7 +72,7 @@ fn setting_does_not_change_while_the_host_has_registrations() {
 }
 
 #[test]
-fn removed_host_gets_its_setting_back_from_a_spec_that_omits_it_and_is_otherwise_told() {
+fn removed_host_gets_its_setting_back_from_a_spec_that_omits_it_and_from_host_add() {
     let (f, file) = (Fixture::new(), tempfile::NamedTempFile::new().unwrap());
     std::fs::write(&file, spec(json!("iqn.h")).to_string()).unwrap();
     run(
@@ -85,5 +85,5 @@ fn removed_host_gets_its_setting_back_from_a_spec_that_omits_it_and_is_otherwise
     run(&f, &format!("apply -i {}", file.path().display()));
     assert!(is_on(&f) && f.lus("host ls iqn.t").data().contains("100 IOPS"));
     let said = run(&f, "host rm iqn.t iqn.h; host add iqn.t iqn.h");
-    assert!(!is_on(&f) && said.contains("the registration by name"), "{said}");
+    assert!(is_on(&f) && said.contains("the registration by name"), "{said}");
 }

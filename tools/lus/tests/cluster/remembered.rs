@@ -27,6 +27,16 @@ fn rados(f: &Fixture, verb: &str, more: &[&str]) {
 }
 
 #[test]
+fn host_with_a_secret_of_its_own_returns_locked_although_its_target_has_one() {
+    let f = Fixture::new();
+    run(&f, &format!("target create {TARGET}; target auth set {TARGET}; host add {TARGET} {HOST}"));
+    run(&f, &format!("host auth set {TARGET} {HOST}; host rm {TARGET} {HOST} --yes-i-really-mean-it"));
+    run(&f, &format!("host add {TARGET} {HOST}"));
+    let listed = f.lus(&format!("host ls {TARGET}"));
+    assert!(listed.data().contains("locked"), "{listed:?}");
+}
+
+#[test]
 fn apply_names_the_restrictions_that_a_returning_host_lacks() {
     let f = Fixture::new();
     let site = |target, host: Value| json!({"disks": [{"name": "null:a", "size": "4M"}], "targets": [{"name": target, "hosts": [host]}]});
@@ -39,20 +49,19 @@ fn apply_names_the_restrictions_that_a_returning_host_lacks() {
         "name": HOST, "allow": [], "portals": [], "limits": "none", "chap": "none",
         "luns": [{"disk": "null:a", "read_only": false}],
     });
-    for (target, host, options) in
-        [(TARGET, &lifted, ""), (RENAMED, &lifted, ""), (RENAMED, &bare, "--confirm wider-access")]
-    {
+    for (host, options) in [(&lifted, ""), (&bare, "--confirm wider-access")] {
         apply(&f, &site(TARGET, strict.clone()), "").data();
         run(&f, &format!("host auth set {TARGET} {HOST}"));
-        apply(&f, &json!({"version": 1}), "").data();
-        let refused = apply(&f, &site(target, bare.clone()), "--confirm data-loss");
+        apply(&f, &json!({"version": 1}), "--confirm data-loss").data();
+        let refused = apply(&f, &site(TARGET, bare.clone()), "--confirm data-loss");
         for name in ["address rule", "portal restriction", "authentication", "read-only mapping"] {
             assert!(refused.failure(1).contains(name), "{name}: {refused:?}");
         }
-        let planned = apply(&f, &site(target, bare.clone()), "--dry-run -f json");
+        let planned = apply(&f, &site(TARGET, bare.clone()), "--dry-run -f json");
         assert_eq!(planned.json()["unconfirmed"], json!(["wider-access"]));
-        apply(&f, &site(target, host.clone()), options).data();
+        apply(&f, &site(TARGET, host.clone()), options).data();
         assert_eq!(f.lus("restriction ls --lu null:a -f json").json(), json!([]));
+        assert_eq!(f.lus(&format!("lun ls {TARGET} -f json")).json()[0]["read_only"], false);
         run(&f, "restriction rm --all --if-exists");
     }
 }
@@ -73,21 +82,78 @@ fn remembered_limits_need_no_confirmation_and_return_unless_the_file_ends_them()
     }
 }
 
+/// Creates a target and a host with every kind of restriction that iSCSI has.
+fn restricted_site(f: &Fixture) {
+    let host = format!("{TARGET} {HOST}");
+    run(
+        f,
+        &format!(
+            "lu create null:a 4M; target create {TARGET}; target allow {TARGET} 10.0.0.0/8; host add {host}"
+        ),
+    );
+    run(f, &format!("host allow {host} 10.1.0.0/16; host limit {host} --iops 100; host auth set {host}"));
+    run(f, &format!("lun map {TARGET} null:a --host {HOST} --read-only"));
+}
+
 #[test]
-fn apply_only_reports_the_rules_of_a_removed_target_if_the_disk_goes_to_an_older_one() {
-    let (f, file) = (Fixture::new(), tempfile::NamedTempFile::new().unwrap());
-    let target = |name, disk, iops| json!({"name": name, "hosts": [{"name": HOST, "limits": {"iops": iops}, "luns": [disk]}]});
-    let disks = ["null:a", "null:b"].map(|name| json!({"name": name, "size": "4M"}));
-    let targets = [target(TARGET, "null:a", 100), target(RENAMED, "null:b", 500)];
-    apply(&f, &json!({"disks": disks, "targets": targets}), "").data();
-    run(&f, &format!("target rm {TARGET} --yes-i-really-mean-it"));
-    let returned = json!({"targets": [{"name": RENAMED, "hosts": [{"name": HOST, "luns": ["null:a"]}]}]});
-    fs::write(&file, returned.to_string()).unwrap();
-    let command = format!("apply -i {}", file.path().display());
-    let said = run(&f, &command);
-    assert!(said.contains("this ends the limits (100 IOPS)"), "{said}");
-    assert_eq!(f.lus(&format!("host ls {RENAMED} -f json")).json()[0]["limits"]["iops"], 500);
-    assert!(run(&f, &command).contains("nothing to change"));
+fn commands_give_the_same_name_its_restrictions_back_and_another_name_none() {
+    let f = Fixture::new();
+    restricted_site(&f);
+    let rules = |target: &str| {
+        let [hosts, luns] = ["host", "lun"].map(|it| f.lus(&format!("{it} ls {target} -f json")).json());
+        let host = &hosts[0];
+        json!([host["allow"], host["limits"]["iops"], host["auth"]["method"], luns[0]["read_only"]])
+    };
+    let add = |target| {
+        run(
+            &f,
+            &format!(
+                "target create {target}; host add {target} {HOST}; lun map {target} null:a --host {HOST}"
+            ),
+        )
+    };
+    for removal in [format!("host rm {TARGET} {HOST}"), format!("target rm {TARGET}")] {
+        run(&f, &format!("{removal} --yes-i-really-mean-it"));
+        add(RENAMED);
+        assert!(
+            !rules(RENAMED).to_string().contains("10.1")
+                && rules(RENAMED)[2] == "none"
+                && rules(RENAMED)[3] == false
+        );
+        assert!(add(TARGET).contains("this keeps the read-only mapping"));
+        assert_eq!(rules(TARGET), json!([["10.1.0.0/16"], 100, "locked", true]));
+        assert!(f.lus(&format!("target info {TARGET}")).data().contains("10.0.0.0/8"));
+    }
+    run(&f, &format!("host auth set {TARGET} {HOST}; lun unmap {TARGET} null:a --host {HOST}"));
+    run(&f, &format!("lun map {TARGET} null:a --host {HOST} --replace"));
+    assert_eq!(rules(TARGET), json!([["10.1.0.0/16"], 100, "chap", false]));
+}
+
+#[test]
+fn command_is_refused_if_a_restriction_cannot_return_until_that_is_forgotten() {
+    let cases = [
+        (format!("lun unmap {TARGET} null:a --host {HOST}"), format!("lun map {TARGET} null:a")),
+        (format!("target rm {TARGET} --yes-i-really-mean-it"), format!("target create {TARGET} --open")),
+    ];
+    for (removal, addition) in cases {
+        let f = Fixture::new();
+        restricted_site(&f);
+        run(&f, &removal);
+        let (before, refused) = (f.lus("export -f json").json(), f.lus(&addition));
+        let advice = refused.failure(1).lines().filter_map(|line| line.strip_prefix("    lus "));
+        assert_eq!(f.lus("export -f json").json(), before);
+        advice.for_each(|command| drop(run(&f, &format!("{command} --if-exists"))));
+        run(&f, &addition);
+    }
+}
+
+#[test]
+fn init_and_the_end_of_an_upgrade_create_the_object_that_a_full_pool_would_refuse() {
+    let f = Fixture::new();
+    for command in ["init", "upgrade start; upgrade finish"] {
+        run(&f, command);
+        rados(&f, "rm", &[]);
+    }
 }
 
 #[test]
@@ -121,6 +187,7 @@ fn import_names_a_remembered_restriction_until_it_is_dropped() {
     );
     assert_eq!(f.lus(&format!("host ls {TARGET} -f json")).json()[0]["limits"]["iops"], 100);
     let entries = || f.lus(&format!("restriction ls --lu {disk} -f json")).json();
+    run(&f, &format!("lun map {TARGET} {disk} --host {HOST} --read-only --replace"));
     run(&f, &format!("target rm {TARGET} --yes-i-really-mean-it"));
     assert_ne!(entries(), json!([]));
     run(&f, &format!("lu rm {disk} --yes-i-really-mean-it"));
@@ -141,7 +208,7 @@ fn backup_has_the_remembered_restrictions_and_their_damage_stops_no_revocation()
     rados(&f, "rm", &[]);
     run(&f, &format!("map restore {file}"));
     assert_eq!(f.lus("restriction ls -f json").json()[0]["allow"], json!(["10.0.0.0/8"]));
-    assert!(run(&f, &format!("host add {host}")).contains("this ends the address rule 10.0.0.0/8"));
+    assert!(run(&f, &format!("host add {host}")).contains("this keeps the address rule 10.0.0.0/8"));
     rados(&f, "put", &[&file]);
     assert!(run(&f, &format!("host rm {host}")).contains(&format!("rm {REMEMBERED_OBJECT}")));
     assert!(run(&f, &format!("map backup {file}")).contains("lacks the remembered"));
@@ -158,7 +225,7 @@ fn restore_stops_at_each_risk_that_is_not_confirmed() {
     run(
         &f,
         &format!(
-            "target create {TARGET}; host add {host}; host auth set {host}; map backup {file}; {restore}; host rm {host}"
+            "target create {TARGET}; host add {host}; host auth set {host}; map backup {file}; {restore}; host rm {host} --yes-i-really-mean-it"
         ),
     );
     for more in ["", ",wider-access", ",withdrawn-keys"] {
@@ -226,7 +293,7 @@ fn access_that_was_revoked_earlier_does_not_hide_a_read_only_mapping() {
     apply(&f, &site(json!([shared(TARGET), shared(other)])), "").data();
     for targets in [own(TARGET, json!({"disk": "null:a", "read_only": true})), json!([])] {
         apply(&f, &site(targets), "").data();
-        assert!(apply(&f, &site(own(RENAMED, json!("null:a"))), "").failure(1).contains("read-only mapping"));
+        assert!(apply(&f, &site(own(TARGET, json!("null:a"))), "").failure(1).contains("read-only mapping"));
     }
 }
 
@@ -245,23 +312,8 @@ fn entry_that_a_restore_has_left_does_not_decide_for_a_renamed_disk() {
         run(&f, &format!("map restore {file} --confirm replace-map,wider-access; lu rename {old} {new}"));
         run(&f, &format!("lun map {after} --replace{last}; lun unmap {after}"));
         assert_eq!(f.lus(&format!("restriction ls --lu {old} -f json")).json(), json!([]));
-        assert_eq!(run(&f, &format!("lun map {after}")).contains("ends the read-only"), first.is_empty());
+        assert_eq!(run(&f, &format!("lun map {after}")).contains("keeps the read-only"), first.is_empty());
     }
-}
-
-#[test]
-fn restore_keeps_the_order_of_removals() {
-    let (f, dir) = (Fixture::new(), tempfile::tempdir().unwrap());
-    let (file, other) = (dir.path().join("map").display().to_string(), "iqn.2026-11.io.lus:other");
-    let target = |name, lun: Value| json!({"name": name, "allow": ["10.0.0.0/8"], "hosts": [{"name": HOST, "luns": [lun]}]});
-    let site = |targets: Value| json!({"disks": [{"name": "null:a", "size": "4M"}], "targets": targets});
-    let reader = target(TARGET, json!({"disk": "null:a", "read_only": true}));
-    for targets in [json!([target(other, json!("null:a")), reader]), json!([reader]), json!([])] {
-        apply(&f, &site(targets), "").data();
-    }
-    run(&f, &format!("map backup {file}; restriction rm --all; map restore {file} --confirm replace-map"));
-    let refused = apply(&f, &site(json!([target(RENAMED, json!("null:a"))])), "");
-    assert!(refused.failure(1).contains("read-only mapping"));
 }
 
 #[test]

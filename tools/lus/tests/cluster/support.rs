@@ -8,8 +8,9 @@ use std::time::Duration;
 use lus_map::change::daemon::{Register, register};
 use lus_map::change::leader;
 use lus_map::{ClientAddr, DaemonId, Epoch, InstanceKey};
-use lus_map_store::{MapStore, RecordStore};
+use lus_map_store::{MapStore, MapWatch, RecordStore, SecretStore, SecretWatch, WatchOptions};
 use lusd_ceph::{Cluster, ClusterOptions, Image, OpenMode, Pool};
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 /// The pool for test images.
@@ -48,6 +49,13 @@ impl CommandOutput {
         self.stderr.trim_end()
     }
 
+    /// Asserts that the command has made its change, which a daemon has not confirmed. Returns the messages.
+    #[track_caller]
+    pub fn unconfirmed(&self) -> &str {
+        assert!(self.code == 11 && self.stderr.contains("did not acknowledge it yet"), "{self:?}");
+        self.stderr.trim_end()
+    }
+
     /// Asserts success and parses stdout as JSON.
     #[track_caller]
     pub fn json(&self) -> Value {
@@ -60,6 +68,8 @@ pub struct Fixture {
     pub runtime: tokio::runtime::Runtime,
     cluster: Option<Cluster>,
     pub map_pool: String,
+    /// The watches through which a registered daemon confirms changes.
+    watches: Mutex<Vec<(MapWatch, SecretWatch)>>,
 }
 
 impl Fixture {
@@ -82,7 +92,7 @@ impl Fixture {
         let cluster = runtime
             .block_on(Cluster::connect(ClusterOptions::from_env().for_images()))
             .expect("connect to the cluster that CEPH_CONF and CEPH_ARGS name");
-        Self { runtime, cluster: Some(cluster), map_pool: unique("map") }
+        Self { runtime, cluster: Some(cluster), map_pool: unique("map"), watches: Mutex::default() }
     }
 
     /// The RADOS client with which the test accesses the cluster directly, without running `lus`.
@@ -141,7 +151,7 @@ impl Fixture {
             // As a daemon does. Secrets that are missing after its registration count as lost.
             let secrets =
                 self.cluster().pool(&self.map_pool, Some(lus_map::secrets::SECRETS_NAMESPACE)).await.unwrap();
-            lus_map_store::SecretStore::open(&secrets).read_or_create([1; 32]).await.unwrap();
+            SecretStore::open(&secrets).read_or_create([1; 32]).await.unwrap();
             let updated = store.update(|map, origin| register(map, origin, &request)).await.unwrap();
             (id.clone(), updated.map.daemon(&id).unwrap().up_from)
         })
@@ -149,6 +159,20 @@ impl Fixture {
 }
 
 impl Fixture {
+    /// Lets a registered daemon confirm every change of the map and of the secrets.
+    pub fn confirm_as(&self, (id, up_from): &(DaemonId, Epoch)) {
+        let name = Some(InstanceKey { id: id.clone(), up_from: *up_from });
+        let store = self.store();
+        let watches = self.runtime.block_on(async {
+            let map = MapWatch::start(store, WatchOptions { name, ..WatchOptions::default() }).await.unwrap();
+            map.applied(Epoch(u64::MAX));
+            let pool =
+                self.cluster().pool(&self.map_pool, Some(lus_map::secrets::SECRETS_NAMESPACE)).await.unwrap();
+            (map, SecretWatch::start(SecretStore::open(&pool), [1; 32], drop).await.unwrap())
+        });
+        self.watches.lock().push(watches);
+    }
+
     /// Records a daemon instance as the leader.
     pub fn lead(&self, (id, up_from): &(DaemonId, Epoch)) {
         let me = InstanceKey { id: id.clone(), up_from: *up_from };
@@ -161,6 +185,7 @@ impl Fixture {
 
 impl Drop for Fixture {
     fn drop(&mut self) {
+        self.watches.get_mut().clear();
         // Try to delete the test's pool. If the cluster forbids that, the pool remains until the cluster is destroyed.
         let pool = &self.map_pool;
         let delete = json!({"prefix": "osd pool delete", "pool": pool, "pool2": pool, "yes_i_really_really_mean_it": true});

@@ -345,3 +345,13 @@ fn takeover_does_not_fence_a_lock_holder_that_is_a_lus_daemon() {
     assert!(f.runtime.block_on(lock_holder.image.is_lock_owner()).unwrap());
     close_holder(&f, lock_holder);
 }
+
+#[test]
+fn drain_asks_before_it_destroys_a_ram_disk() {
+    let f = Fixture::new();
+    f.register("a", "192.0.2.1:0/1", &[]);
+    f.lus("lu create ram:m 1M").message();
+    f.register("b", "192.0.2.1:0/2", &[]);
+    assert!(f.lus("daemon drain a").failure(1).contains("1 RAM disk"));
+    f.lus("daemon drain a --yes-i-really-mean-it").message();
+}

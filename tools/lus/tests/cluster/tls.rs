@@ -41,7 +41,7 @@ fn keys_are_set_replaced_restored_and_removed() {
     assert_eq!(listed(&f), [(true, 2)]);
     run(&f, &format!("host tls drop-old nqn.s nqn.h; map backup {whole}"));
 
-    assert!(run(&f, "host rm nqn.s nqn.h").contains("ends the TLS requirement"));
+    assert!(run(&f, &format!("host rm nqn.s nqn.h {YES}")).contains("ends the TLS requirement"));
     assert_eq!(listed(&f), []);
     fs::copy(&whole, &alone).unwrap();
     assert!(run(&f, &format!("map restore {alone} {YES}")).contains("locks out host 'nqn.h'"));
@@ -99,6 +99,7 @@ fn outdated_spec_needs_confirmation_to_revert_a_key_or_to_end_tls() {
     assert!(apply(true, host).failure(1).contains("has an old TLS key"));
     assert!(apply(true, "").failure(1).contains("ends the TLS requirement"));
     assert_eq!(listed(&f), [(true, 2)]);
-    apply(false, "").data();
+    assert!(apply(false, "").failure(1).contains("deletes the secrets"));
+    f.lus(&format!("apply -i {} --prune --confirm data-loss", dir.path().join("spec").display())).data();
     assert_eq!(listed(&f), []);
 }

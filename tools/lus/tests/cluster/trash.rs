@@ -4,6 +4,7 @@ use std::process::Command;
 
 use lusd_ceph::{ReadOp, WriteOp};
 
+use crate::protections::run as run_all;
 use crate::support::{Fixture, IMAGES, rbd, run, unique};
 
 #[test]
@@ -45,6 +46,45 @@ fn name_of_a_trashed_lu_cannot_be_reused() {
     f.lus(&format!("lu rm {kept} --yes-i-really-mean-it")).message();
     f.lus(&format!("lu rename {other} {kept}")).message();
     f.lus(&format!("lu rm {kept} --yes-i-really-mean-it")).message();
+}
+
+#[test]
+fn restore_brings_back_each_mapping_whose_host_or_group_remains() {
+    let f = Fixture::new();
+    let [disk, other] = ["disk", "other"].map(|kind| format!("{IMAGES}/{}", unique(kind)));
+    run_all(
+        &f,
+        &format!(
+            "lu create {disk} 4M; lu create {other} 4M; target create iqn.t; target create iqn.u; \
+             host add iqn.t iqn.node iqn.backup iqn.other; host group add iqn.t nodes iqn.node; \
+             lun map iqn.t {disk} --group nodes --lun 40; lun map iqn.t {disk} --host iqn.backup --lun 7 --read-only; \
+             lun map iqn.u {disk} --lun 3"
+        ),
+    );
+    let (trash, restore) = (format!("lu trash {disk} --yes-i-really-mean-it"), format!("lu restore {disk}"));
+    let before = f.lus("export").data().to_owned();
+    assert!(f.lus(&format!("lu trash {disk}")).failure(16).contains("read-only LUN 7 of host iqn.backup"));
+    run_all(&f, &format!("{trash}; {trash}; {restore}; {restore}"));
+    assert_eq!(f.lus("export").data(), before);
+
+    // Another machine may have a name that was removed and added again.
+    run_all(
+        &f,
+        &format!(
+            "{trash}; host rm iqn.t iqn.backup; host add iqn.t iqn.backup; lun map iqn.u {other} --lun 3"
+        ),
+    );
+    let restored = f.lus(&restore);
+    assert!(restored.failure(17).contains("not mapped as LUN 3 of all hosts"), "{restored:?}");
+    let luns = || {
+        let all = f.lus("lun ls -f json").json();
+        let own = all.as_array().unwrap().iter().filter(|it| it["lu"] == disk);
+        Vec::from_iter(own.map(|it| it["lun"].as_u64().unwrap()))
+    };
+    assert_eq!(luns(), [40]);
+    run_all(&f, &format!("{trash}; {restore} --unmapped; {restore}; {trash}; {restore}"));
+    assert_eq!(luns(), [0; 0]);
+    run_all(&f, &format!("lu rm {disk} {other} --yes-i-really-mean-it"));
 }
 
 /// Sets who moved image `image_id` to the RBD trash. `source` is 0 for a user, 1 for mirroring, or 2 for a migration.

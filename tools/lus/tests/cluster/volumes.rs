@@ -25,7 +25,7 @@ fn site() -> Fixture {
     ] {
         lus(&f, line).data();
     }
-    f.register("a", "127.0.0.1:0/1", &[]);
+    f.confirm_as(&f.register("a", "127.0.0.1:0/1", &[]));
     f
 }
 

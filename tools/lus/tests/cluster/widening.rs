@@ -50,7 +50,7 @@ fn stored_keys_stand_in_for_a_lost_map() {
         "target create nqn.s; host add nqn.s nqn.h; host add nqn.s nqn.retired; host auth set nqn.s nqn.retired",
     );
     run(&f, &format!("map backup {old}; host tls set nqn.s nqn.h"));
-    assert!(run(&f, "host rm nqn.s nqn.retired").contains("keys are removed"));
+    assert!(run(&f, &format!("host rm nqn.s nqn.retired {YES}")).contains("keys are removed"));
     run(&f, &format!("map backup {new}"));
     lose_map(&f);
 
@@ -59,7 +59,10 @@ fn stored_keys_stand_in_for_a_lost_map() {
     fs::write(&spec, "targets: [{name: nqn.s, hosts: [nqn.h]}]\n").unwrap();
     assert!(f.lus(&format!("apply -i {spec}")).failure(1).contains(ENDS_TLS));
     assert!(run(&f, &format!("map restore {new}")).contains("revoke it again"));
-    assert!(run(&f, "host rm nqn.s nqn.h").contains("TLS requirement is removed"));
+    assert!(
+        run(&f, &format!("host rm nqn.s nqn.h {YES}; host add nqn.s nqn.h"))
+            .contains("keeps the TLS requirement")
+    );
 }
 
 #[test]

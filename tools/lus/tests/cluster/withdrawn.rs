@@ -92,7 +92,10 @@ fn events_keep_restores_and_changes_of_access_across_restores() {
         &f,
         &format!("lu create ram:a 4M; target create {TARGET}; host add {TARGET} {HOST}; map backup {backup}"),
     );
-    run(&f, &format!("host auth set {TARGET} {HOST}; lu access ram:a read-only; host rm {TARGET} {HOST}"));
+    run(
+        &f,
+        &format!("host auth set {TARGET} {HOST}; lu access ram:a read-only; host rm {TARGET} {HOST} {YES}"),
+    );
     run(&f, &format!("map restore {backup} {YES}; map restore {backup} {YES}"));
     let events = f.lus("events 100 -f json").json();
     let events = events.as_array().unwrap();

@@ -31,8 +31,8 @@ pub struct Disks<'a> {
     named: HashMap<LuName, &'a Lu>,
     /// The LUs that the spec lists.
     kept: HashSet<LuId>,
-    /// The former names whose entries have no identity, and so may also ask for a new disk.
-    pub(super) ambiguous: HashSet<&'a LuName>,
+    /// The former names whose entries have no identity, and so may also ask for a new disk, by current name.
+    ambiguous: HashMap<LuName, &'a Disk>,
 }
 
 impl<'a> Disks<'a> {
@@ -78,8 +78,45 @@ impl<'a> Disks<'a> {
             listed.insert(&disk.name, lu.map_or_else(|| disk.name.clone(), Lu::name));
         }
         let anonymous = spec.disks.iter().filter(|disk| disk.id.is_none() && disk.wwn.is_none());
-        let ambiguous = anonymous.map(|disk| &disk.name).filter(|name| listed[name] != **name).collect();
+        let renamed = anonymous.filter(|disk| listed[&disk.name] != disk.name);
+        let ambiguous = renamed.map(|disk| (listed[&disk.name].clone(), disk)).collect();
         Ok(Self { matches, listed, named, kept, ambiguous })
+    }
+
+    /// Checks that the spec may change the disk `current`, or give hosts access to it.
+    ///
+    /// # Errors
+    /// The spec knows that disk only by a former name.
+    pub fn check_changeable(&self, current: &LuName) -> Result<()> {
+        let Some(disk) = self.ambiguous.get(current) else { return Ok(()) };
+        let why = format!(
+            "{} is a former name of {current}, so it is unclear which disk this file changes; for the renamed disk, \
+             write {current} in this file; to get a new disk, first run: {}",
+            disk.name,
+            command!("lus lu forget-names {}", current)
+        );
+        Err(Error::invalid(disk.line, why))
+    }
+
+    /// [`check_changeable`](Self::check_changeable) for each disk of `op`, unless that only ends access.
+    pub(super) fn check_step(&self, map: &LusMap, op: &Op) -> Result<()> {
+        match op {
+            _ if self.ambiguous.is_empty() || op.grants_nothing(map) => Ok(()),
+            Op::DiskAccess(name, false)
+            | Op::DiskLimits(name, _)
+            | Op::DetectZeroes(name, _)
+            | Op::Pin(name, _)
+            | Op::Locate(LocationScope::Lu(name), _)
+            | Op::AddSchedule(Scheduled::Disk(name), ..)
+            | Op::Map { lu: name, .. } => self.check_changeable(name),
+            Op::RemoveSchedule(SnapshotScope::Lu(id), _) => {
+                map.lu(id).map_or(Ok(()), |lu| self.check_changeable(&lu.name()))
+            }
+            Op::JoinDiskGroup(_, names) | Op::LeaveDiskGroup(_, names) => {
+                names.iter().try_for_each(|name| self.check_changeable(name))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Whether the spec has an entry for the disk or image `name`.

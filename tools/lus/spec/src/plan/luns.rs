@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
-use lus_map::{GroupName, Iqn, LuId, LuName, Lun, Refusal, command};
+use lus_map::{GroupName, Iqn, LuId, LuName, Lun, Refusal};
 
 use super::Planner;
 use crate::model::{Mapping, Target};
@@ -129,15 +129,6 @@ impl Planner<'_> {
                         "the disk that this file calls {} is now {disk}, and another disk has its name; write the \
                          current names, or export the file again",
                         mapping.disk
-                    );
-                    return Err(Error::invalid(mapping.line, why));
-                }
-                if is_new && self.disks.ambiguous.contains(&mapping.disk) {
-                    let why = format!(
-                        "{} is a former name of {disk}, so it is unclear which disk this new LUN is for; to map the \
-                         renamed disk, write {disk} in this file; to get a new disk, first run: {}",
-                        mapping.disk,
-                        command!("lus lu forget-names {}", disk)
                     );
                     return Err(Error::invalid(mapping.line, why));
                 }

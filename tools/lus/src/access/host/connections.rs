@@ -2,7 +2,7 @@
 
 use clap::Args;
 use lus_map::request::{ConnectionsRequest, HostConnections, Request};
-use lus_map::secrets::KeyId;
+use lus_map::secrets::{KeyId, KeyState};
 use lus_map::{Iqn, Secrets, Subject};
 use lusd_ceph::Errno;
 use serde_json::{Value, json};
@@ -51,10 +51,10 @@ const COLUMNS: [Column; 7] = [
 pub(crate) struct Selection {
     /// Target IQN or subsystem NQN
     #[arg(value_name = "IQN")]
-    target: Iqn,
+    pub(in crate::access) target: Iqn,
     /// IQN or NQN of the host [default: all hosts]
     #[arg(value_name = "INITIATOR_IQN")]
-    initiator: Option<Iqn>,
+    pub(in crate::access) initiator: Option<Iqn>,
 }
 
 /// The daemons' answers.
@@ -129,8 +129,14 @@ impl Selection {
         Ok(found.doubts.iter().fold(found.reply(), Reply::note))
     }
 
+    /// Counts the connections that lack the newest keys.
+    pub(in crate::access) async fn count_outdated(&self, session: &Session) -> Result<usize> {
+        let connections = self.ask(session, false).await?.connections.into_iter().map(|(_, it)| it);
+        Ok(connections.filter(|it| it.key_state != KeyState::Current).map(|it| it.count).sum())
+    }
+
     /// Runs `lus host disconnect --withdrawn`.
-    pub(super) async fn disconnect(&self, session: &Session) -> Result<Reply> {
+    pub(in crate::access) async fn disconnect(&self, session: &Session) -> Result<Reply> {
         let found = self.ask(session, true).await?;
         let ended: usize = found.connections.iter().map(|(_, it)| it.count).sum();
         let mut reply = found.reply();

@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 
 use crate::access::host::authentication::KnownSecrets;
 use crate::access::host::portals::{self, PortalArgs};
+use crate::access::impact;
 use crate::access::lun::quarantine_logins;
 use crate::access::target::no_such_target;
 use crate::cli::error::Result;
@@ -32,7 +33,7 @@ Examples:
     lus host group rm iqn.2026-11.com.example:store esx iqn.1998-01.com.vmware:esx3      remove this host from the group
     lus host group rm iqn.2026-11.com.example:store esx                                  remove the group, if it is empty
 
-A removed host loses the group's disks immediately, so unmount them first. The host can still log \
+A removed host loses the group's disks immediately, so a connected host needs --yes-i-really-mean-it. The host can still log \
 in to the target. The group's LUNs are not reused for that host until it has logged out.";
 
 /// Subcommands of `lus host group`.
@@ -50,7 +51,8 @@ pub(crate) enum GroupCommand {
         /// IQNs or NQNs of the hosts to add
         #[arg(value_name = "INITIATOR_IQN")]
         hosts: Vec<Iqn>,
-        /// Confirm that the hosts have removed any old devices that had the same LUNs as the group's disks
+        /// Confirm that the hosts have removed any old devices that had the same LUNs as the group's disks, and proceed even
+        /// if the group's portals leave a connected host no path
         #[arg(long = "yes-i-really-mean-it")]
         deleted: bool,
     },
@@ -99,6 +101,7 @@ impl GroupCommand {
                     deleted: *deleted,
                 };
                 let add = |map: &_, origin: &_| group::add(map, origin, target, group, hosts, knowledge);
+                impact::check_disruption(session, *deleted, add).await?;
                 let changed = session.change(add).await?;
                 let note = KnownSecrets::read(session).await.note_missing(&changed.map, target, hosts);
                 Ok(note.into_iter().fold(changed.into_reply(), Reply::note))
@@ -106,8 +109,14 @@ impl GroupCommand {
             Self::Rm { target, group, hosts, really } if hosts.is_empty() => {
                 Ok(remove(session, (target, group), LunsOnLeave::Unmap, really.yes).await?.into_reply())
             }
-            Self::Rm { target, group, hosts, .. } => {
+            Self::Rm { target, group, hosts, really } => {
                 let group = (target, group);
+                let at_once = group::leave_batch_size(&*session.load_or_create_map().await?, group).max(1);
+                for batch in hosts.chunks(at_once) {
+                    let leave =
+                        |map: &_, origin: &_| group::leave(map, origin, group, batch, LunsOnLeave::Unmap);
+                    impact::check_disruption(session, really.yes, leave).await?;
+                }
                 let (messages, last) =
                     remove_in_batches(session, group, hosts.clone(), LunsOnLeave::Unmap).await?;
                 let leave = |map: &_, origin: &_| group::leave(map, origin, group, &last, LunsOnLeave::Unmap);

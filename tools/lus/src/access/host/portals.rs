@@ -6,6 +6,7 @@ use clap::Args;
 use lus_map::change::portals::{RestrictionScope, bind};
 use lus_map::{Iqn, Network};
 
+use crate::access::impact;
 use crate::access::restriction::edit_removed_host;
 use crate::cli::error::Result;
 use crate::cli::output::Reply;
@@ -38,6 +39,9 @@ pub(crate) struct PortalArgs {
     /// Remove the restriction and allow all portals
     #[arg(long, conflicts_with = "networks")]
     off: bool,
+    /// Proceed even if a connected host loses its last path
+    #[arg(long = "yes-i-really-mean-it")]
+    really: bool,
 }
 
 impl PortalArgs {
@@ -52,6 +56,7 @@ impl PortalArgs {
             return Ok(reply);
         }
         let bind = |map: &_, origin: &_| bind(map, origin, target, who, &self.networks);
+        impact::check_disruption(session, self.really, bind).await?;
         let changed = session.change(bind).await?;
         Ok(changed.into_reply())
     }

@@ -19,6 +19,7 @@ use lus_map::{
 use lusd_ceph::Errno;
 
 use crate::access::auth::{purge_and_advise, purge_credentials};
+use crate::access::impact;
 use crate::access::lun::quarantine_logins;
 use crate::cli::error::{Failure, Result};
 use crate::cli::output::{Reply, first_few};
@@ -29,7 +30,7 @@ Examples:
     lus host rename iqn.2026-11.com.example:store iqn.1994-05.com.redhat:web1 iqn.1994-05.com.redhat:4f2a9c1e
 
 The new name gets the host's CHAP secret or NVMe keys, its address and portal rules, its settings, its group and its LUNs. The old \
-name loses its access as with lus host rm, so unmount the host's disks first. Rename the host in each target that has it.";
+name loses its access as with lus host rm. Rename the host in each target that has it.";
 
 /// The arguments of `lus host rename` that follow the old name.
 #[derive(Debug, Args)]
@@ -40,7 +41,7 @@ pub(crate) struct NewName {
     /// Also change the host's CHAP user name [default: it stays]
     #[arg(long, value_name = "NAME")]
     chap_name: Option<String>,
-    /// Confirm that the host has no device for a disk that the new name had under one of these LUNs
+    /// Cut off the old name if it is connected, and confirm that the host has no device for a disk that the new name had under one of these LUNs
     #[arg(long = "yes-i-really-mean-it")]
     deleted: bool,
 }
@@ -90,15 +91,14 @@ impl NewName {
         }
         rename(&map, &session.store().origin())?;
         self.check_keys(target, &keys, &present)?;
+        impact::check_disruption(session, self.deleted, rename).await?;
         if !keys.is_empty() {
             session.change_secrets(|stored| self.copy_keys(stored, target, old, session.now())).await?;
             session.await_secrets_on_old_daemons(&map).await?;
         }
-        let (access, mut evicted) = (lus_map::access::Access::new(&map, secrets.as_ref()), 0);
-        let copied = session
-            .store()
-            .edit_remembered(|all| evicted = all.copy_mappings(&access, target, (old, new)))
-            .await;
+        let mut evicted = 0;
+        let copied =
+            session.store().edit_remembered(|all| evicted = all.copy_mappings(target, (old, new))).await;
         let changed = match session.change(rename).await {
             Ok(changed) => changed,
             Err(failure) => {

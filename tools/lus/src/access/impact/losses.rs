@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use lus_map::access::{Access, DiskLoss, Rules};
 use lus_map::sessions::LiveHost;
-use lus_map::{Iqn, LuId, LusMap, Network};
+use lus_map::{Iqn, LuId, LunMapping, LusMap, Network};
 
 use crate::cli::output::first_few;
 
@@ -15,7 +15,7 @@ const NOTES_MAX: usize = 32;
 const NVME_ACCESS_ADVICE: &str =
     "an NVMe host keeps its paths and mounts if its access is restored within a minute";
 const NVME_REMOVAL_ADVICE: &str = "an NVMe host that is added again within a minute, with its disks, resumes its \
-    queued writes; keys and address rules do not return with it, and a rejected key breaks its mounts";
+    queued writes; its keys do not return with it, and a rejected key breaks its mounts";
 const TLS_ADVICE: &str = "such a host keeps its mounts if it connects with TLS within a minute";
 const NVME_DISK_ADVICE: &str = "an NVMe host deletes the device of a lost disk at once; if the disk is still mounted, \
     the host must unmount it, even if you map it again";
@@ -30,13 +30,9 @@ pub(super) fn describe(
     is_enforced: bool,
 ) -> Vec<String> {
     let when = if is_enforced { "" } else { ", once all daemons have the change" };
-    let mut targets: BTreeMap<&Iqn, BTreeMap<&str, Vec<&LiveHost>>> = BTreeMap::new();
-    for live in connected {
-        targets.entry(&live.target).or_default().entry(&live.initiator).or_default().push(live);
-    }
     let (mut notes, mut advice) = (Vec::new(), BTreeSet::new());
     let (old_access, new_access) = (Access::new(before, None), Access::new(after, None));
-    for (target, hosts) in targets {
+    for (target, hosts) in by_host(connected) {
         for (host, sessions) in hosts {
             let name: Option<Iqn> = host.parse().ok();
             let Some(old) = old_access.login_rules(target, name.as_ref()) else { continue };
@@ -66,18 +62,90 @@ pub(super) fn describe(
                 let [lost, protected] = [DiskLoss::All, DiskLoss::Writes].map(|kind| {
                     let luns =
                         lost.iter().filter(|(it, loss)| *loss == kind && only.is_none_or(|lu| lu == it.lu));
-                    luns.map(|(it, _)| format!("{} (LUN {})", before.lu_name(&it.lu), it.lun)).collect()
+                    luns.map(|(it, _)| disk(before, it)).collect()
                 });
                 note(listing("loses", lost), Some(NVME_DISK_ADVICE));
                 note(listing("can no longer write to", protected), None);
             }
         }
     }
+    limited(notes).into_iter().chain(advice.into_iter().map(str::to_owned)).collect()
+}
+
+/// Describes each connected host that loses a disk, or its number.
+pub(super) fn without_disks(before: &LusMap, after: &LusMap, connected: &[LiveHost]) -> Vec<String> {
+    let (old, new) = (Access::new(before, None), Access::new(after, None));
+    each_host(connected, |target, host, _| {
+        let lost = old.lost_disks(&new, target, host).into_iter().filter(|(_, loss)| *loss == DiskLoss::All);
+        listing("would lose", lost.map(|(it, _)| disk(before, it)).collect())
+    })
+}
+
+/// Describes each connected host that has disks and stays admitted, but not on any of its connections.
+pub(super) fn without_paths(before: &LusMap, after: &LusMap, connected: &[LiveHost]) -> Vec<String> {
+    let (old, new) = (Access::new(before, None), Access::new(after, None));
+    each_host(connected, |target, host, sessions| {
+        let (old, new) = (old.login_rules(target, host)?, new.login_rules(target, host)?);
+        let keeps_source = |live: &LiveHost| {
+            old.iter().zip(&new).all(|(old, new)| new.sources.is_empty() || old.sources == new.sources)
+                || live.sources.iter().any(|ip| new.iter().all(|rules| permits(&rules.sources, *ip)))
+        };
+        let keeps_portal = |live: &LiveHost| {
+            new[1].portals.is_empty()
+                || old[1].portals == new[1].portals
+                || portals(before, live).any(|ip| permits(&new[1].portals, ip))
+        };
+        if (old[1].tls || !new[1].tls) && sessions.iter().any(|live| keeps_source(live) && keeps_portal(live))
+        {
+            return None;
+        }
+        let seen = after.luns(target).filter(|it| it.host.is_none() || it.host.as_ref() == host);
+        listing("would lose its last path to", seen.map(|it| disk(after, it)).collect())
+    })
+}
+
+/// Cuts a list of losses to [`NOTES_MAX`].
+pub(super) fn limited(mut notes: Vec<String>) -> Vec<String> {
     if notes.len() > NOTES_MAX {
         let more = notes.split_off(NOTES_MAX).len();
         notes.push(format!("{more} more losses of connected hosts are not listed"));
     }
-    notes.into_iter().chain(advice.into_iter().map(str::to_owned)).collect()
+    notes
+}
+
+fn by_host(connected: &[LiveHost]) -> BTreeMap<&Iqn, BTreeMap<&str, Vec<&LiveHost>>> {
+    let mut targets: BTreeMap<&Iqn, BTreeMap<&str, Vec<&LiveHost>>> = BTreeMap::new();
+    for live in connected {
+        targets.entry(&live.target).or_default().entry(&live.initiator).or_default().push(live);
+    }
+    targets
+}
+
+/// Returns a line for each host that has a `loss`. That function gets the target, the host's name if it is valid, and its
+/// sessions.
+fn each_host(
+    connected: &[LiveHost],
+    loss: impl Fn(&Iqn, Option<&Iqn>, &[&LiveHost]) -> Option<String>,
+) -> Vec<String> {
+    let mut lines = Vec::new();
+    for (target, hosts) in by_host(connected) {
+        for (host, sessions) in hosts {
+            let loss = loss(target, host.parse().ok().as_ref(), &sessions);
+            lines.extend(loss.map(|loss| format!("host {host} is connected to target {target}, and {loss}")));
+        }
+    }
+    lines
+}
+
+fn disk(map: &LusMap, mapping: &LunMapping) -> String {
+    format!("{} (LUN {})", map.lu_name(&mapping.lu), mapping.lun)
+}
+
+/// The portals that the sessions may use. The record does not say which of a daemon's own portals those are.
+fn portals<'a>(map: &'a LusMap, live: &'a LiveHost) -> impl Iterator<Item = IpAddr> + 'a {
+    let daemon = map.daemon(&live.daemon.id).filter(|_| live.has_own_portal);
+    let own = daemon.into_iter().flat_map(|it| it.portals_for(&live.target)).map(SocketAddr::ip);
+    own.chain(live.floating.iter().copied())
 }
 
 fn listing(verb: &str, names: BTreeSet<String>) -> Option<String> {
@@ -102,11 +170,8 @@ fn lost_paths(old: &[Rules; 2], new: &[Rules; 2], map: &LusMap, sessions: &[&Liv
             lost.extend(refused.map(|ip| format!("from {ip}")));
             lost.extend(live.sources.is_empty().then(|| "from outside the new address rule".to_owned()));
         }
-        // The record does not say which of a daemon's own portals a session uses.
-        let daemon = map.daemon(&live.daemon.id).filter(|_| live.has_own_portal);
-        let own = daemon.into_iter().flat_map(|it| it.portals_for(&live.target)).map(SocketAddr::ip);
-        let portals = own.chain(live.floating.iter().copied());
-        let refused = portals.filter(|ip| permits(&old[1].portals, *ip) && !permits(&new[1].portals, *ip));
+        let refused =
+            portals(map, live).filter(|ip| permits(&old[1].portals, *ip) && !permits(&new[1].portals, *ip));
         lost.extend(refused.map(|ip| format!("to {ip}")));
     }
     listing("loses any path", lost)

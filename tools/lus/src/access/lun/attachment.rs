@@ -108,7 +108,7 @@ fn chap_settings(secrets: Option<&Secrets>, target: &Iqn, host: Option<&Host>) -
         };
         if chap.is_lock() {
             return Err(Failure::invalid(
-                "a restore has locked the hosts out for lack of their CHAP secret: set a new one",
+                "the hosts are locked out for lack of their CHAP secret: set a new one",
             ));
         }
         for (suffix, credentials) in [("", Some(&chap.initiator)), ("_in", chap.target.as_ref())] {

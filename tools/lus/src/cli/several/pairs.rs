@@ -7,7 +7,7 @@ use std::ffi::{OsStr, OsString};
 use crate::cli::spelling::Word;
 
 /// The options that only confirm or tolerate something. Nobody means them for one name.
-const UNPAIRED: [&str; 3] = ["--yes-i-really-mean-it", "--if-exists", "--fail-if-exists"];
+const UNPAIRED: [&str; 4] = ["--yes-i-really-mean-it", "--if-exists", "--fail-if-exists", "--if-not-exists"];
 
 /// Whether the order of the `typed` words gives `names` different options. `hosts` are the values of `--host`, which may
 /// also stand alone.

@@ -66,18 +66,8 @@ impl Session {
         Err(Failure::new(
             Errno::EIO,
             "the CHAP secrets and NVMe keys are gone; to restore a backup: lus map restore FILE --confirm replace-map\n\
-             without a backup, let all hosts log in without a secret until you have set theirs again: lus init --reset-secrets",
+             without a backup, lock all hosts out until you have set or removed their secrets: lus init --reset-secrets",
         ))
-    }
-
-    /// Creates empty secrets if there are none.
-    ///
-    /// # Errors
-    /// The secrets cannot be read or written.
-    pub(crate) async fn create_secrets(&self) -> Result<()> {
-        let store = self.secret_store().await?;
-        let created = waiting("the CHAP secrets", store.read_or_create(challenge_key()?)).await;
-        created.map(drop).map_err(|error| self.secrets_failure(error.into()))
     }
 
     /// Updates the CHAP secrets, and records those that go as withdrawn. Returns the number of watchers that did not acknowledge the update in time.
@@ -106,8 +96,9 @@ impl Session {
         let step = |stored: &Secrets| Ok(step(stored)?.map(|next| next.recording_withdrawals(stored, now)));
         let updated = waiting("the CHAP secrets", store.update(challenge_key, step)).await;
         let Some(reply) = updated.map_err(|error| self.secrets_failure(error))? else { return Ok(0) };
-        self.record_confirmations(&reply).await;
-        Ok(unacknowledged(&reply))
+        let missing = unacknowledged(&reply);
+        self.record_confirmations(reply).await;
+        Ok(missing)
     }
 
     /// Waits until the daemons have the secrets, if any of them would not read those before it admits a new host.
@@ -146,17 +137,23 @@ impl Session {
     async fn notify_secrets(&self) -> Result<usize> {
         let reply = waiting("the daemons", self.secret_store().await?.try_notify()).await;
         let reply = reply.map_err(|error| self.secrets_failure(error.into()))?;
+        let missing = unacknowledged(&reply);
         // A daemon may have caught up with a change by this command.
-        if self.unconfirmed.lock().has_asked() {
-            self.record_confirmations(&reply).await;
+        if self.unconfirmed_warning().is_some() {
+            self.record_confirmations(reply).await;
         }
-        Ok(unacknowledged(&reply))
+        Ok(missing)
     }
 
-    async fn record_confirmations(&self, reply: &NotifyReply) {
+    /// Waits until the daemons have the secrets whose notify has got `reply`, and notes those that have not.
+    pub(super) async fn record_confirmations(&self, reply: NotifyReply) {
         // The secrets are stored, so a map that is missing or unreadable must not fail the command.
-        if let Ok(map) = waiting("the LUS map", self.store.latest()).await {
-            let daemons = waiting("the daemons", self.store.confirm_secrets(&map, reply)).await;
+        if let Ok(map) = waiting("the LUS map", self.store.latest()).await
+            && let Ok(secrets) = self.secret_store().await
+        {
+            let given_up = self.unconfirmed.lock().given_up(&map);
+            let confirmed = self.store.confirm_secrets(&map, &secrets, reply, &given_up);
+            let daemons = waiting("the daemons", confirmed).await;
             self.unconfirmed.lock().record_secrets(daemons);
         }
     }

@@ -8,6 +8,7 @@ use serde::de::value::MapAccessDeserializer;
 use serde::de::{IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 
+use super::fields::{Format, Ignored};
 use super::json::{self, Entries, Scalar, parse};
 use super::plan::{Disk, Plan, RawCredentials, SUSE_BACKSTORE_NOTE, day, image};
 
@@ -17,6 +18,35 @@ const VERSION_MAX: u64 = 11;
 const PRODUCT: &str = "TCMU device";
 /// The longest secret that ceph-iscsi accepts. A longer value must be encrypted.
 const SECRET_LEN_MAX: usize = 16;
+
+const CLIENT_FIELDS: &str = "auth luns group_name created updated";
+const GROUP_FIELDS: &str = "members disks created updated";
+const AUTH_FIELDS: &str = "chap chap_mutual username password password_encryption_enabled mutual_username mutual_password \
+    mutual_password_encryption_enabled";
+/// The fields of all versions. `gateways` and `portals` describe the old nodes.
+const FORMAT: &Format = &[
+    (
+        "",
+        "version disks targets discovery_auth gateways gateways_upgraded clients controls groups epoch created updated",
+    ),
+    ("/discovery_auth", AUTH_FIELDS),
+    (
+        "/disks/*",
+        "pool pool_id image wwn backstore backstore_object_name controls owner allocating_host created updated",
+    ),
+    ("/clients/*", CLIENT_FIELDS),
+    ("/clients/*/auth", AUTH_FIELDS),
+    ("/clients/*/luns/*", "lun_id"),
+    ("/groups/*", GROUP_FIELDS),
+    ("/targets/*", "acl_enabled controls ip_list portals auth disks clients groups created updated"),
+    ("/targets/*/auth", AUTH_FIELDS),
+    ("/targets/*/disks/*", "lun_id"),
+    ("/targets/*/clients/*", CLIENT_FIELDS),
+    ("/targets/*/clients/*/auth", AUTH_FIELDS),
+    ("/targets/*/clients/*/luns/*", "lun_id"),
+    ("/targets/*/groups/*", GROUP_FIELDS),
+    ("/targets/*/groups/*/disks/*", "lun_id"),
+];
 
 /// The top-level fields that identify the file format.
 #[derive(Deserialize)]
@@ -85,8 +115,8 @@ struct Target {
     ip_list: Option<BTreeSet<String>>,
     #[serde(default)]
     auth: Auth,
-    #[serde(default)]
-    disks: TargetDisks,
+    /// Versions up to 3 do not list the target's disks.
+    disks: Option<TargetDisks>,
     #[serde(default)]
     clients: Entries<Client>,
     #[serde(default)]
@@ -160,7 +190,6 @@ struct Number {
 }
 
 /// The disks of a target with their LUNs. ceph-iscsi configuration versions up to 10 do not store the LUNs.
-#[derive(Default)]
 struct TargetDisks(Vec<(String, Option<u64>)>);
 
 impl<'de> Deserialize<'de> for TargetDisks {
@@ -284,7 +313,7 @@ pub(super) fn plan(text: &str) -> Result<Plan, String> {
             controls: std::mem::take(&mut config.controls),
             ip_list: config.gateways.ip_list.take(),
             auth: Auth::default(),
-            disks: TargetDisks::default(),
+            disks: None,
             clients: std::mem::take(&mut config.clients),
             groups: std::mem::take(&mut config.groups),
         };
@@ -299,6 +328,7 @@ pub(super) fn plan(text: &str) -> Result<Plan, String> {
         plan.add_chap(Subject::Discovery, &given);
     }
     plan.lio_device_names();
+    Ignored::of(FORMAT, text).report(&mut plan);
     Ok(plan.finish())
 }
 
@@ -347,8 +377,9 @@ fn target(plan: &mut Plan, images: &HashMap<String, ImageSpec>, iqn: &Iqn, found
         let why = "ceph-iscsi enables the ACLs of a target that has clients, so only those may log in";
         plan.skip(format!("acl_enabled=false of target '{iqn}'"), why);
     }
+    let listed = || found.disks.iter().flat_map(|disks| &disks.0);
     if found.is_open() {
-        let mut disks: Vec<_> = found.disks.0.iter().collect();
+        let mut disks: Vec<_> = listed().collect();
         disks.sort();
         if disks.iter().any(|(_, number)| number.is_none()) {
             let why = "this configuration version does not store them; compare `targetcli ls` on a gateway with: lus lun ls";
@@ -367,8 +398,7 @@ fn target(plan: &mut Plan, images: &HashMap<String, ImageSpec>, iqn: &Iqn, found
     // Once the target or any of its hosts has a CHAP secret, LIO rejects all logins to that target without CHAP.
     let closed = found.auth.credentials().is_some()
         || found.clients.0.iter().any(|(_, client)| client.auth.credentials().is_some());
-    let of_target: HashMap<&String, Option<u64>> =
-        found.disks.0.iter().map(|(name, lun)| (name, *lun)).collect();
+    let of_target: HashMap<&String, Option<u64>> = listed().map(|(name, lun)| (name, *lun)).collect();
     for (name, client) in &found.clients.0 {
         let Some(host) = plan.host(iqn, name) else { continue };
         let subject = Subject::Host(iqn.clone(), host.clone());
@@ -383,8 +413,7 @@ fn target(plan: &mut Plan, images: &HashMap<String, ImageSpec>, iqn: &Iqn, found
         }
         for (disk, number) in &client.luns.0 {
             match images.get(disk) {
-                // Versions up to 3 do not list the target's disks.
-                Some(image) if !of_target.is_empty() && !of_target.contains_key(disk) => {
+                Some(image) if found.disks.is_some() && !of_target.contains_key(disk) => {
                     let map = lus_map::command!(
                         "lus lun map {} {} --lun {} --host {}",
                         iqn,
@@ -455,6 +484,27 @@ mod tests {
         let ((_, name), group) = plan.groups.first_key_value().unwrap();
         assert_eq!((name.as_str(), group.hosts.len()), ("esx", 1));
         assert_eq!(group.luns, [(lus_map::Lun::new(1).unwrap(), image("rbd/files").unwrap())].into());
+    }
+
+    #[test]
+    fn import_grants_nothing_through_a_target_without_portals_or_disks_and_reports_unknown_fields() {
+        let changed = |field: &str, value| {
+            let mut config: serde_json::Value = serde_json::from_str(NEWEST).unwrap();
+            config["targets"]["iqn.2024-03.com.example:ceph-igw"][field] = value;
+            plan(&config.to_string()).unwrap()
+        };
+        assert_eq!(luns(&changed("disks", serde_json::json!({}))), [""; 0]);
+        assert_eq!(
+            Vec::from_iter(changed("ip_list", serde_json::json!([])).allow.into_values().flatten()),
+            ["0.0.0.0".parse().unwrap()]
+        );
+        let ignored = |plan: Plan| {
+            Vec::from_iter(
+                plan.changes.into_iter().filter(|it| it.what.starts_with("ignored")).map(|it| it.why),
+            )
+        };
+        assert_eq!(ignored(changed("read_only", true.into())), ["LUS does not read read_only"]);
+        assert_eq!(ignored(plan(OLD).unwrap()), [""; 0]);
     }
 
     #[test]

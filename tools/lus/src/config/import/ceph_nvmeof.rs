@@ -120,6 +120,7 @@ fn plan(state: &State, key: Option<&Key>) -> Plan {
     for name in &state.unknown {
         plan.skip(format!("entry '{name}'"), "LUS has no such setting");
     }
+    state.ignored.report(&mut plan);
     plan.finish()
 }
 
@@ -170,10 +171,13 @@ impl Import<'_> {
         let masks = &self.subsystem.network_mask;
         let masks = masks.as_array().into_iter().flatten().chain([masks]).filter_map(|mask| mask.as_str());
         places.extend(masks.filter(|mask| !mask.is_empty()).map(str::to_owned));
-        let before = match places.is_empty() {
-            true => "there was no listener, so no host could connect".to_owned(),
-            false => format!("hosts connect to {}", Vec::from_iter(places).join(", ")),
-        };
+        if self.subsystem.use_group_config_network_masks {
+            places.insert("the networks of the gateways' configuration".to_owned());
+        }
+        if places.is_empty() {
+            return self.plan.admit_no_address(&self.target, "it had no listener, so no host could connect");
+        }
+        let before = format!("hosts connect to {}", Vec::from_iter(places).join(", "));
         self.plan.change(
             format!("listeners of subsystem '{}'", self.target),
             format!("{before}. LUS serves the subsystem at every daemon's lus_nvme_portals"),

@@ -3,12 +3,13 @@
 mod access;
 mod portal_groups;
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
 use lus_map::{BlockSize, ImageSpec, Subject};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
+use super::fields::{Format, Ignored};
 use super::json::{self, Entries, Scalar, parse};
 use super::plan::{Disk, Plan, RawCredentials, SUSE_BACKSTORE_NOTE, image};
 
@@ -21,6 +22,49 @@ const CEPH_CONF: &str = "/etc/ceph/ceph.conf";
 /// With `emulate_model_alias`, LIO reports this many characters of the backstore name as the INQUIRY product
 /// identification.
 const ALIAS_LEN: usize = 15;
+
+/// Maximum length of the INQUIRY vendor identification.
+const VENDOR_LEN: usize = 8;
+/// The ALUA group of a LUN that names none.
+const DEFAULT_ALUA_GROUP: &str = "default_tg_pt_gp";
+/// The fields of all versions of rtslib-fb. `alias` names a link in configfs.
+const FORMAT: &Format = &[
+    ("", "storage_objects targets fabric_modules"),
+    (
+        "/fabric_modules",
+        "name discovery_enable_auth discovery_userid discovery_password discovery_mutual_userid discovery_mutual_password",
+    ),
+    ("/storage_objects", "name plugin dev config control size wwn vendor_id readonly attributes alua_tpgs"),
+    (
+        "/storage_objects/attributes",
+        "block_size hw_block_size emulate_model_alias emulate_tpu emulate_tpws emulate_caw emulate_3pc emulate_pr",
+    ),
+    ("/storage_objects/alua_tpgs", "name alua_access_state"),
+    ("/targets", "wwn fabric tpgs"),
+    (
+        "/targets/tpgs",
+        "tag enable portals attributes parameters luns node_acls chap_userid chap_password chap_mutual_userid chap_mutual_password \
+         userid password mutual_userid mutual_password",
+    ),
+    (
+        "/targets/tpgs/attributes",
+        "authentication generate_node_acls demo_mode_write_protect prod_mode_write_protect",
+    ),
+    (
+        "/targets/tpgs/parameters",
+        "AuthMethod HeaderDigest DataDigest MaxConnections ErrorRecoveryLevel InitialR2T ImmediateData MaxOutstandingR2T \
+         MaxRecvDataSegmentLength FirstBurstLength MaxBurstLength",
+    ),
+    ("/targets/tpgs/portals", "ip_address port iser"),
+    ("/targets/tpgs/luns", "index storage_object alua_tg_pt_gp_name alias"),
+    (
+        "/targets/tpgs/node_acls",
+        "node_wwn attributes mapped_luns chap_userid chap_password chap_mutual_userid chap_mutual_password userid password \
+         mutual_userid mutual_password",
+    ),
+    ("/targets/tpgs/node_acls/attributes", "authentication"),
+    ("/targets/tpgs/node_acls/mapped_luns", "index tpg_lun write_protect alias"),
+];
 
 /// The top-level fields that identify the file format.
 #[derive(Deserialize)]
@@ -73,6 +117,8 @@ struct Storage {
     control: Option<String>,
     size: Option<Scalar>,
     wwn: Option<String>,
+    /// The INQUIRY vendor identification. tcmu-runner ignores it.
+    vendor_id: Option<String>,
     #[serde(default, deserialize_with = "json::switch")]
     readonly: bool,
     #[serde(default)]
@@ -83,12 +129,19 @@ struct Storage {
 
 #[derive(Deserialize)]
 struct AluaGroup {
+    #[serde(default, deserialize_with = "json::text")]
+    name: String,
     /// 0 and 1 are the active states.
     #[serde(default)]
     alua_access_state: Scalar,
 }
 
 impl Storage {
+    /// The name by which LUNs refer to this object.
+    fn path(&self) -> String {
+        format!("/backstores/{}/{}", self.plugin, self.name)
+    }
+
     /// The disk's logical block size. A tcmu-runner (`user`) backstore has no `block_size` attribute; rtslib saves its
     /// block size in `control`.
     fn block_size(&self) -> Result<BlockSize, String> {
@@ -174,6 +227,7 @@ struct Lun {
     #[serde(deserialize_with = "json::number")]
     index: u64,
     storage_object: String,
+    alua_tg_pt_gp_name: Option<String>,
 }
 
 #[derive(Deserialize)]
@@ -250,21 +304,15 @@ pub(super) fn plan(text: &str) -> Result<Plan, String> {
         }
         FormatProbe { .. } => return Err("not a saveconfig.json: 'storage_objects' is missing".to_owned()),
     }
-    let config: Config = parse(text)?;
+    let mut config: Config = parse(text)?;
     let mut plan = Plan::default();
     let mut images = HashMap::new();
     for storage in &config.storage_objects {
-        let path = format!("/backstores/{}/{}", storage.plugin, storage.name);
+        let path = storage.path();
         match disk(storage) {
             Ok((image, disk)) => {
                 let Some(image) = plan.disk(image, disk) else { continue };
                 plan.settings(format!("disk {image}"), &storage.disabled_features());
-                if storage.alua_tpgs.iter().any(|group| json::as_number(&group.alua_access_state.0) > Some(1))
-                {
-                    let why =
-                        "an ALUA group was standby, unavailable or offline; in LUS every path serves I/O";
-                    plan.change(format!("paths of disk {image}"), why);
-                }
                 if images.insert(path.clone(), image).is_some() {
                     return Err(format!("duplicate storage object '{path}'"));
                 }
@@ -272,6 +320,7 @@ pub(super) fn plan(text: &str) -> Result<Plan, String> {
             Err(why) => plan.skip(format!("disk {path}"), why),
         }
     }
+    drop_inactive_luns(&mut plan, &mut config);
     access::import(&mut plan, &images, &config.targets);
     let discovery =
         config.fabric_modules.iter().find(|fabric| fabric.name == "iscsi" && fabric.discovery_enable_auth);
@@ -281,7 +330,37 @@ pub(super) fn plan(text: &str) -> Result<Plan, String> {
         None => {}
     }
     plan.lio_device_names();
+    Ignored::of(FORMAT, text).report(&mut plan);
     Ok(plan.finish())
+}
+
+/// Removes the LUNs whose ALUA group was standby, unavailable or offline. LIO refused their I/O, and LUS has no such path.
+fn drop_inactive_luns(plan: &mut Plan, config: &mut Config) {
+    let mut inactive: HashMap<String, HashSet<&str>> = HashMap::new();
+    for storage in &config.storage_objects {
+        let groups = storage.alua_tpgs.iter().filter(|it| json::as_number(&it.alua_access_state.0) > Some(1));
+        inactive.insert(storage.path(), groups.map(|group| &*group.name).collect());
+    }
+    let is_inactive = |lun: &mut Lun| {
+        let group = lun.alua_tg_pt_gp_name.as_deref().unwrap_or(DEFAULT_ALUA_GROUP);
+        inactive.get(&lun.storage_object).is_some_and(|groups| groups.contains(group))
+    };
+    for Target { wwn, tpgs, .. } in &mut config.targets {
+        for group in tpgs.iter_mut().filter(|group| group.enable) {
+            let mut dropped = HashSet::new();
+            for Lun { index, storage_object, .. } in group.luns.extract_if(.., is_inactive) {
+                plan.skip(
+                    format!("LUN {index} of target '{wwn}' in portal group {}, {storage_object}", group.tag),
+                    "its ALUA group was standby, unavailable or offline; import the file of the active gateway, or use lus lun map",
+                );
+                dropped.insert(index);
+            }
+            group
+                .node_acls
+                .iter_mut()
+                .for_each(|acl| acl.mapped_luns.retain(|it| !dropped.contains(&it.tpg_lun)));
+        }
+    }
 }
 
 /// The RBD image behind a storage object, and the SCSI identity that hosts saw.
@@ -292,11 +371,18 @@ fn disk(storage: &Storage) -> Result<(ImageSpec, Disk), String> {
     let serial = storage.wwn.as_deref().filter(|wwn| !wwn.is_empty());
     let serial = serial.ok_or("it has no WWN; regenerate the file with: targetcli saveconfig")?;
     let is_user = storage.plugin == "user";
-    let disk = Disk {
+    let mut disk = Disk {
         read_only: storage.readonly,
         size_bytes: storage.size.as_ref().and_then(|size| json::as_number(&size.0)),
         ..Disk::new(serial, &storage.product(), storage.block_size()?)?
     };
+    if let Some(vendor) = storage.vendor_id.as_deref().map(str::trim).filter(|it| !is_user && !it.is_empty())
+    {
+        if vendor.len() > VENDOR_LEN || !vendor.bytes().all(|byte| (0x20..=0x7e).contains(&byte)) {
+            return Err(format!("its vendor '{vendor}' is not 1 to {VENDOR_LEN} printable characters"));
+        }
+        vendor.clone_into(&mut disk.vendor);
+    }
     let device = storage.dev.as_deref().unwrap_or_default();
     let config = storage.config.as_deref().unwrap_or_default();
     let name = if is_user { config.strip_prefix(TCMU_RBD_PREFIX) } else { device.strip_prefix(KRBD_PREFIX) };
@@ -366,9 +452,32 @@ mod tests {
             plan.skipped
         );
         assert!(left[1].contains("reader"), "{left:?}");
-        assert!(matches!(&plan.changes[..], [names] if names.why.contains("scsi-1*")), "{:?}", plan.changes);
+        assert!(plan.changes[0].why.contains("scsi-1*"), "{:?}", plan.changes);
+        let ignored = plan.changes[1..].iter().map(|it| it.why.trim_start_matches("LUS does not read "));
+        assert_eq!(Vec::from_iter(ignored), ["hw_max_sectors, write_back", "nopin_timeout", "offload"]);
         assert!(matches!(plan.chap[&Subject::Discovery], ChapSetting::Kept { .. }));
         assert_eq!(plan.chap.values().filter(|login| **login == ChapSetting::LockedOut).count(), 1);
+    }
+
+    #[test]
+    fn vendor_of_a_kernel_backstore_is_kept() {
+        let plan = plan(&SAMPLE.replace(r#""plugin""#, r#""vendor_id": "ACME", "plugin""#)).unwrap();
+        assert_eq!(Vec::from_iter(plan.disks.values().map(|disk| &*disk.vendor)), ["ACME", "LIO-ORG"]);
+    }
+
+    #[test]
+    fn lun_whose_alua_group_refused_io_is_not_mapped() {
+        for (name, state, is_mapped) in [
+            ("default_tg_pt_gp", 1, true),
+            ("other", 2, true),
+            ("default_tg_pt_gp", 2, false),
+            ("default_tg_pt_gp", 14, false),
+        ] {
+            let groups = format!(r#""alua_tpgs": [{{"name": "{name}", "alua_access_state": {state}}}]"#);
+            let plan = plan(&SAMPLE.replacen(r#""alua_tpgs": []"#, &groups, 1)).unwrap();
+            assert_eq!(plan.luns.values().any(|image| image.image() == "backup"), is_mapped, "{groups}");
+            assert_eq!(plan.skipped.iter().any(|it| it.why.contains("ALUA")), !is_mapped);
+        }
     }
 
     #[test]

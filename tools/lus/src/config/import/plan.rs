@@ -58,6 +58,8 @@ pub(super) struct Plan {
     pub(super) changes: Vec<ImportNote>,
     /// The day, as `YYYYMMDD`, on which the old gateway registered a disk, if the file says so.
     pub(super) registered: BTreeMap<ImageSpec, String>,
+    /// The images that would get the identity and the hosts of a disk that was deleted from LUS.
+    pub(super) successors: Vec<ImageSpec>,
     /// The total size of the notes, including those that were dropped beyond [`NOTES_BYTES_MAX`].
     notes_bytes: usize,
     /// The elements of `hosts` that are in a group.
@@ -208,17 +210,38 @@ impl Plan {
     /// Notes that an imported target will be served on all portals, not only on the old gateway's `addresses`. An empty
     /// `addresses` means that the target had no portal.
     pub(super) fn portals(&mut self, target: &Iqn, addresses: &BTreeSet<String>) {
-        let before = match addresses.is_empty() {
-            true => "it had no portal, so no host could log in".to_owned(),
-            false => {
-                format!("hosts could log in only at {}", Vec::from_iter(addresses.iter().cloned()).join(", "))
-            }
-        };
+        if addresses.is_empty() {
+            return self.admit_no_address(target, "it had no portal, so no host could log in");
+        }
+        let before =
+            format!("hosts could log in only at {}", Vec::from_iter(addresses.iter().cloned()).join(", "));
         let after = "LUS serves it at every portal of every daemon (lus_portal); to restrict a host";
         self.change(
             format!("portals of target '{target}'"),
             format!("{before}. {after}: {}", lus_map::command!("lus host portals {} HOST NETWORK", target)),
         );
+    }
+
+    /// Gives `target` an address rule that matches no host, because the old gateway admitted none. Its hosts, secrets and
+    /// LUNs are still imported.
+    pub(super) fn admit_no_address(&mut self, target: &Iqn, why: &str) {
+        self.allow.insert(target.clone(), vec!["0.0.0.0".parse().expect("an address")]);
+        let allow = lus_map::command!("lus target allow {} NETWORK...", target);
+        self.change(
+            format!("access to target '{target}'"),
+            format!("{why}. Logins fail until you run: {allow}"),
+        );
+    }
+
+    /// Records that LUS spells the name `given` of a target or host as `name`.
+    pub(super) fn report_spelling(&mut self, kind: &str, given: &str, name: &str) {
+        if given != name {
+            let why = match kind {
+                "target" => "discovery lists it as",
+                _ => "it can log in with either spelling, and lus lists it as",
+            };
+            self.change(format!("name of {kind} '{given}'"), format!("{why} '{name}'"));
+        }
     }
 
     /// Records that the disks lose the names that udev derives from LIO's T10 and vendor-specific designators.
@@ -260,6 +283,7 @@ impl Plan {
                 self.skip(what, "it is a duplicate: iSCSI names are case-insensitive")
             }
             Ok(iqn) => {
+                self.report_spelling("target", name, iqn.as_str());
                 self.targets.insert(iqn.clone(), open);
                 return Some(iqn);
             }
@@ -280,6 +304,7 @@ impl Plan {
             self.skip(format!("host '{name}' of target '{target}'"), why);
         });
         let host = host.ok()?;
+        self.report_spelling("host", name, host.as_str());
         self.hosts.insert((target.clone(), host.clone()));
         Some(host)
     }
@@ -503,7 +528,12 @@ impl Plan {
             Secret::new(secret.as_bytes()).and_then(|secret| Credentials::new(given.name, secret));
         let initiator = match initiator {
             Ok(initiator) => initiator,
-            Err(refusal) => return self.lock_out(subject, given.name, &refusal.to_string()),
+            Err(refusal) => {
+                if !given.mutual_name.is_empty() && given.mutual_secret != Some("") {
+                    self.skip_mutual_chap(&subject, "it is imported only with the initiator's secret");
+                }
+                return self.lock_out(subject, given.name, &refusal.to_string());
+            }
         };
         let target = match (given.mutual_name, given.mutual_secret) {
             ("", Some("") | None) | (_, Some("")) => None,

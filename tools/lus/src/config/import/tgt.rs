@@ -3,7 +3,7 @@
 //! The importer reproduces the result of `tgt-admin --execute` on a newly started tgtd, because that is what hosts saw.
 //! In places this differs from tgt's manual: for example, LUNs are numbered by sorted path, not in file order.
 //!
-//! Invariant: an initiator that tgt refused is also refused after the import.
+//! Invariant: an initiator that any version of tgt refused is also refused after the import.
 
 mod access;
 mod identity;

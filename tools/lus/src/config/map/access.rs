@@ -6,10 +6,12 @@ use lus_map::{LusMap, Secrets, change};
 use lusd_ceph::Errno;
 use uuid::Uuid;
 
+use super::daemon_copy::DaemonCopy;
 use super::secrets::SecretsRestore;
 use crate::access::withdrawn;
 use crate::cli::confirm::{Findings, Risk};
 use crate::cli::error::{Failure, Result};
+use crate::cli::output::first_few;
 use crate::cluster::session::Session;
 use crate::cluster::{commit, protection};
 
@@ -22,12 +24,21 @@ pub(super) fn baseline<'a>(current: Option<&'a LusMap>, backup: &Backup) -> Opti
     })
 }
 
-/// Adds the widenings and the withdrawn keys that need a confirmation. `fsid` is that of this cluster. Without a [`baseline`], only the
+/// The maps that a restore compares its backup with.
+#[derive(Clone, Copy)]
+pub(super) struct Baselines<'a> {
+    /// See [`baseline`].
+    pub(super) stored: Option<&'a LusMap>,
+    /// A daemon's copy of a lost map, and the restored map without the LUNs that it withholds.
+    pub(super) copy: Option<(&'a DaemonCopy, &'a LusMap)>,
+}
+
+/// Adds the widenings and the withdrawn keys that need a confirmation. `fsid` is that of this cluster. Without a baseline, only the
 /// stored keys show what has changed since the backup.
 pub(super) async fn add_risks(
     session: &Session,
     fsid: Uuid,
-    baseline: Option<&LusMap>,
+    Baselines { stored: baseline, copy }: Baselines<'_>,
     backup: &Backup,
     secrets: &SecretsRestore,
     risks: &mut Findings<'_>,
@@ -60,24 +71,42 @@ pub(super) async fn add_risks(
     let compare = |before| {
         widenings(&Access::new(before, stored.as_ref()), &Access::new(backup.map(), restored), &remembered)
     };
-    let keys = stored.as_ref().zip(restored).and_then(|(old, new)| withdrawn::list("the restore", old, new));
     let empty = LusMap::create(&change::create(fsid, &session.store().origin()))
         .map_err(|error| Failure::new(Errno::EIO, error.to_string()))?;
     // If the secrets have survived, a key that only the backup has was removed, perhaps with its host.
     // A daemon replaces lost secrets with an empty first version.
-    let shows_removals = stored.as_ref().is_some_and(|it| it.version() > 1) && backup.is_from_cluster(fsid);
+    let survivors = stored.as_ref().filter(|it| it.version() > 1);
+    let shows_removals = survivors.is_some() && backup.is_from_cluster(fsid);
+    // The pool may have lost the secrets with the map.
+    let newest = survivors.or(copy.and_then(|(copy, _)| copy.secrets.as_ref())).or(stored.as_ref());
+    let keys = newest.zip(restored).and_then(|(old, new)| withdrawn::list("the restore", old, new));
     let is_evident = |it: &Widening| match it {
         Widening::Ends(_) => true,
         Widening::Key(..) => shows_removals,
         Widening::Admits(..) => false,
     };
+    let since_loss = copy.and_then(|(copy, map)| {
+        let found = widenings(&Access::new(&copy.map, newest), &Access::new(map, restored), &remembered);
+        Some(format!("{}\n{}", protection::list("the restore widens access", found)?, copy.offer()))
+    });
     let widened = match baseline {
         Some(before) => protection::list("the restore widens access", compare(before)),
+        None if copy.is_some() => None,
         None => protection::list(
             "the keys and restrictions that the cluster still has show that the restore widens access",
             compare(&empty).into_iter().filter(is_evident),
         ),
     };
+    let dropped = copy.and_then(|(copy, map)| {
+        let lost = Vec::from_iter(
+            copy.map.lus().filter(|lu| map.lu(&lu.id).is_none()).map(|lu| lu.name().to_string()),
+        );
+        let offer = if since_loss.is_some() { String::new() } else { format!("\n{}", copy.offer()) };
+        (!lost.is_empty())
+            .then(|| format!("the backup lacks these disks: {}{offer}", first_few(lost.into_iter())))
+    });
+    risks.add_if_any(Risk::ReplaceMap, dropped);
+    risks.add_if_any(Risk::WiderAccess, since_loss);
     risks.add_if_any(Risk::WiderAccess, widened);
     risks.add_if_any(Risk::WithdrawnKeys, keys);
     Ok(())

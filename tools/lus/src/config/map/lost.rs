@@ -85,7 +85,6 @@ async fn observe_map(session: &Session, map: &LusMap) -> Result<Observations> {
     // Each daemon acknowledges the notify with the epoch of its own copy of the LUS map.
     let outcome = session.store().notify(map.epoch()).finished().await.ok();
     seen.newest_epoch = outcome.and_then(|outcome| outcome.acked.into_iter().max());
-    seen.notices = session.store().notices().await?;
     let recorded = session.store().recorded_lus().await?;
     let unknown = recorded.into_iter().filter(|id| map.lu(id).is_none()).take(UNKNOWN_MAX);
     for id in unknown {

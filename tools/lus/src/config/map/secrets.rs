@@ -23,7 +23,7 @@ pub(super) async fn read_with_map(session: &Session) -> Result<(Arc<LusMap>, Opt
         (Some(before), Some(after)) => after.merged(before)?,
         _ => None,
     };
-    Ok((map, merged.or(after).filter(|secrets| secrets.count() > 0 || secrets.has_withdrawals())))
+    Ok((map, merged.or(after)))
 }
 
 /// The change that a restore makes to the stored secrets.

@@ -141,7 +141,7 @@ impl ApplyArgs {
         let mut notes: Vec<String> =
             found.notes.drain(..).chain(plan.notes).chain(risks.messages()).collect();
         notes.extend(protection::warning(&asked, &map, &after));
-        notes.extend(protection::kept(limits.iter().chain(locked), &after));
+        notes.extend(protection::kept(limits.iter().chain(locked)));
         notes.extend((!locked.is_empty()).then(|| LOCK_NOTE.to_owned()));
         let secured = KnownSecrets::Read(Some(secrets.applied_to(stored.as_ref())?));
         notes.extend(missing_secrets(&spec, (&map, &after), &secured));
@@ -248,6 +248,7 @@ impl ApplyArgs {
                 && let Some(size) = disk.growth(block_size, current).map_err(|error| self.failure(error))?
             {
                 if let Match::Existing(_, lu) = found {
+                    disks.check_changeable(&name).map_err(|error| self.failure(error))?;
                     declared::check_operation(session, map, lu, Operation::Grow).await.map_err(at)?;
                 }
                 let details = format!("size {} -> {}", exact_size(current), exact_size(size));

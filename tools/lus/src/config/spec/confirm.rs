@@ -1,14 +1,14 @@
 //! The changes of `lus apply` that need a confirmation.
 
 use lus_map::access::Ended;
-use lus_map::{Logins, LuName, LusMap, Secrets};
+use lus_map::{Logins, LuName, LusMap, Secrets, Subject};
 use lus_spec::model::Spec;
 use lus_spec::plan::Plan;
 use lus_spec::{Line, Op};
 use lusd_ceph::Errno;
 
 use super::ApplyArgs;
-use crate::access::withdrawn;
+use crate::access::{auth, impact, withdrawn};
 use crate::cli::confirm::{Findings, Risk};
 use crate::cli::error::{Failure, Result};
 use crate::cli::output::count;
@@ -21,13 +21,11 @@ use crate::lu::create::declared;
 pub(super) struct Risks<'a> {
     args: &'a ApplyArgs,
     found: Findings<'a>,
-    /// Whether a risk concerns a portal or a RAM disk. For compatibility with version 0.3, only those fail a dry run.
-    fails_dry_run: bool,
 }
 
 impl<'a> Risks<'a> {
     pub(super) fn new(args: &'a ApplyArgs) -> Self {
-        Self { args, found: Findings::new(&args.confirmation), fails_dry_run: false }
+        Self { args, found: Findings::new(&args.confirmation) }
     }
 
     pub(super) fn add(&mut self, risk: Risk, line: Line, errno: Errno, why: String) {
@@ -69,12 +67,17 @@ impl<'a> Risks<'a> {
                 Op::RemoveDisk(name @ LuName::Ram(_)) => {
                     Err(Failure::new(Errno::EPERM, format!("removing {name} destroys its data")))
                 }
+                Op::RemoveTarget(target) => {
+                    auth::check_no_keys(session, &Subject::Target(target.clone())).await
+                }
+                Op::RemoveHost(target, host) if !after.admits(target, host) => {
+                    auth::check_no_keys(session, &Subject::Host(target.clone(), host.clone())).await
+                }
                 _ => Ok(()),
             };
             match checked {
                 Err(failure) if [Errno::EPERM, Errno::EBUSY].contains(&failure.errno) => {
                     self.found.add(risk, self.args.at(step.line, failure));
-                    self.fails_dry_run = true;
                 }
                 other => other?,
             }
@@ -87,6 +90,9 @@ impl<'a> Risks<'a> {
                 Errno::EBUSY,
                 format!("removing {kind} {name} takes a disk from {host}, which is logged in"),
             );
+        }
+        for why in impact::disruptions(session, before, after).await {
+            self.add(Risk::Disruption, 0, Errno::EBUSY, why);
         }
         if let Some(disk) = lus_spec::lost_at_end(spec, before, after, logins) {
             let why = format!(
@@ -113,6 +119,6 @@ impl<'a> Risks<'a> {
     /// All risks otherwise.
     pub(super) fn confirm(self) -> Result<Findings<'a>> {
         let refusal = self.found.refusal("see all changes with --dry-run, and correct the file, or");
-        refusal.filter(|_| !self.args.dry_run || self.fails_dry_run).map_or(Ok(self.found), Err)
+        refusal.filter(|_| !self.args.dry_run).map_or(Ok(self.found), Err)
     }
 }

@@ -17,8 +17,8 @@ Examples:
     until lus daemon ok-to-stop a; do sleep 5; done
 
 Exits with 0 if the remaining daemons can take over the logical units: they must be able to open the images, and hosts must be able to reach them. Otherwise exits with 16 (EBUSY) and prints the \
-reason to stderr. The command also lists hosts whose open sessions all end at the daemons being stopped, unless they use a floating portal that can move. Their I/O will stall until one of those daemons is back, but this alone does not fail the check. \
-Nor does I/O that hangs in Ceph, but the command then says what a stop would cost.";
+reason to stderr. The check also fails if a host would lose its last path, or while I/O hangs in Ceph. A floating portal that can move counts as a \
+remaining path. With --yes-i-really-mean-it, those two are only reported, and such a host waits until its daemon is back.";
 
 /// What a stop costs while Ceph does not complete a disk's I/O.
 const COST_IN_A_STALL: &str = "a stop now can delay the handover by lus_drain_timeout, and a rolling restart costs each host about \
@@ -26,8 +26,8 @@ const COST_IN_A_STALL: &str = "a stop now can delay the handover by lus_drain_ti
     Linux without 60-lus.rules, and at the eighth in QEMU. If you can, repair Ceph first";
 
 /// Runs `lus daemon ok-to-stop` for the daemons `ids`. The result depends on the map, on which daemons respond, and on
-/// where hosts are logged in.
-pub(crate) async fn run(session: &Session, ids: &[DaemonId]) -> Result<Reply> {
+/// where hosts are logged in. With `may_stall`, hosts that would wait are no reason to refuse.
+pub(crate) async fn run(session: &Session, ids: &[DaemonId], may_stall: bool) -> Result<Reply> {
     let map = session.map().await?;
     if let Some(unknown) = ids.iter().find(|id| map.daemon(id).is_none()) {
         return Err(Refusal::NoSuchDaemon(unknown.clone()).into());
@@ -43,7 +43,7 @@ pub(crate) async fn run(session: &Session, ids: &[DaemonId]) -> Result<Reply> {
     if found.is_empty() {
         found.extend(unopenable(session, ids).await?);
     }
-    Ok(reply(&map, ids, &found, &waiting, &stalled))
+    Ok(reply(&map, ids, &found, &waiting, &stalled, may_stall))
 }
 
 fn reply(
@@ -52,8 +52,20 @@ fn reply(
     obstacles: &[Obstacle],
     waiting: &[String],
     stalled: &[String],
+    may_stall: bool,
 ) -> Reply {
-    let reasons: Vec<String> = obstacles.iter().map(ToString::to_string).collect();
+    let stalls = [
+        (!waiting.is_empty())
+            .then(|| format!("hosts with no other known path, whose I/O will stall: {}", waiting.join(", "))),
+        (!stalled.is_empty())
+            .then(|| format!("I/O hangs on {}: {COST_IN_A_STALL}", count(stalled.len(), "logical unit"))),
+    ];
+    let (notes, refused): (Vec<_>, Vec<_>) = stalls.into_iter().flatten().partition(|_| may_stall);
+    let advice = match obstacles {
+        [] => "; to let those hosts wait, pass --yes-i-really-mean-it",
+        _ => "",
+    };
+    let reasons: Vec<String> = obstacles.iter().map(ToString::to_string).chain(refused).collect();
     let units = map.placements().filter(|placement| ids.contains(&placement.owner)).count();
     let json = json!({
         "ok_to_stop": reasons.is_empty(),
@@ -64,15 +76,7 @@ fn reply(
         "stalled_lus": stalled,
     });
     let names: Vec<String> = ids.iter().map(|id| format!("lus.{id}")).collect();
-    let mut reply = Reply::data("", json);
-    if !waiting.is_empty() {
-        reply = reply
-            .note(format!("hosts with no other known path, whose I/O will stall: {}", waiting.join(", ")));
-    }
-    if !stalled.is_empty() {
-        reply =
-            reply.note(format!("I/O hangs on {}: {COST_IN_A_STALL}", count(stalled.len(), "logical unit")));
-    }
+    let reply = notes.into_iter().fold(Reply::data("", json), Reply::note);
     match reasons.is_empty() {
         true if units == 0 => reply.note(format!("ok to stop {}", names.join(", "))),
         true => {
@@ -80,7 +84,7 @@ fn reply(
             reply.note(format!("ok to stop {}: other daemons will take over {taken}", names.join(", ")))
         }
         false => {
-            let why = format!("not ok to stop {}: {}", names.join(", "), reasons.join("; "));
+            let why = format!("not ok to stop {}: {}{advice}", names.join(", "), reasons.join("; "));
             reply.with_failure(Failure::new(Errno::EBUSY, why))
         }
     }
@@ -99,7 +103,7 @@ mod tests {
         let later = Timestamp(origin().when.0 + 3_600_000_000);
         let reply =
             |map: &LusMap, ids: &[DaemonId], silent: &UnresponsiveDaemons, waiting: &[String], now| {
-                reply(map, ids, &obstacles(map, ids, silent, now), waiting, &[])
+                reply(map, ids, &obstacles(map, ids, silent, now), waiting, &[], true)
             };
         let map = with_lu(&led(&with_daemon(&empty(), "a", 1), "a"), 1);
         let a: DaemonId = "a".parse().unwrap();
@@ -119,6 +123,15 @@ mod tests {
         let answer = reply(&map, std::slice::from_ref(&a), &all_responsive, &[], later);
         assert_eq!(answer.json()["ok_to_stop"], true);
         assert_eq!(answer.into_result(), Ok(()));
+        let some = ["x".to_owned()];
+        for (waiting, stalled) in [(&some[..], &[][..]), (&[], &some)] {
+            let code = |may_stall| {
+                let answer = super::reply(&map, std::slice::from_ref(&a), &[], waiting, stalled, may_stall);
+                assert_eq!(answer.json()["ok_to_stop"], may_stall);
+                answer.into_result().map_err(|failure| failure.exit_code())
+            };
+            assert_eq!([false, true].map(code), [Err(16), Ok(())]);
+        }
         let dead = UnresponsiveDaemons { named: ["b".parse().unwrap()].into(), unnamed: 0 };
         let answer = reply(&map, &[a], &dead, &[], later);
         assert!(answer.into_result().unwrap_err().message.ends_with("up and in; lus.b does not answer"));

@@ -17,7 +17,7 @@ use super::store::{self, Store};
 use super::{Timeout, mgr_module, open_session};
 use crate::cli::error::{Failure, Result};
 use crate::cli::options::Global;
-use crate::cli::output::{Reply, count, print_stderr};
+use crate::cli::output::{Reply, count, first_few, print_stderr};
 use crate::cluster::caps::user;
 use crate::cluster::session::Session;
 use crate::daemons::daemon::auth;
@@ -28,7 +28,7 @@ Examples:
     lus orch apply gw1 gw2 --image registry.example.com/lus:VERSION
     lus orch apply gw1 gw3 --image registry.example.com/lus:VERSION --dry-run
 
-Runs the image on exactly these nodes: gateways on other nodes are removed. Creates the LUS pool and the daemons' users \
+Runs the image on exactly these nodes. Removing the gateways of other nodes needs --prune. Creates the LUS pool and the daemons' users \
 if necessary. Gateways change one at a time, and stop only when lus daemon ok-to-stop agrees. If a daemon does not come \
 up, the previous image is restored and the command fails. After an interruption, repeat the command.
 
@@ -49,10 +49,13 @@ pub(crate) struct ApplyArgs {
     /// Also install the manager module, which shows LUS health in ceph -s. Redeploys the managers
     #[arg(long)]
     mgr_module: bool,
+    /// Remove the gateways of the nodes that are not listed, with their users and their backups
+    #[arg(long)]
+    prune: bool,
     /// Check the nodes and show the steps, but change nothing
     #[arg(long)]
     dry_run: bool,
-    /// Allow restarting the only gateway or an unresponsive one, and removing gateways that have a host's last path
+    /// Allow restarting the only gateway or an unresponsive one, and stopping gateways that have a host's last path
     #[arg(long)]
     yes_i_really_mean_it: bool,
     #[command(flatten)]
@@ -138,6 +141,15 @@ impl ApplyArgs {
                 &service::ids(leaving.iter().filter(|host| state.daemons.contains_key(*host)))?,
             )
             .await?;
+        }
+        let removed =
+            Vec::from_iter(leaving.iter().filter(|host| state.daemons.contains_key(*host)).cloned());
+        if !(removed.is_empty() || self.prune || self.dry_run || self.yes_i_really_mean_it) {
+            let why = format!(
+                "this would remove the gateways on {}, with their backups; list those nodes too, or pass --prune",
+                first_few(removed.into_iter())
+            );
+            return Err(Failure::new(Errno::EBUSY, why));
         }
         for host in self
             .hosts

@@ -66,7 +66,7 @@ pub(super) async fn is_running(session: &Session, id: &DaemonId) -> Result<bool>
     Ok(false)
 }
 
-/// Fails if initiators would lose their last path without the daemons `ids`. `ok-to-stop` allows that for a restart.
+/// Fails if initiators would lose their last path without the daemons `ids`.
 pub(super) async fn require_redundant(session: &Session, ids: &[DaemonId]) -> Result<()> {
     let map = session.map().await?;
     let targets: Vec<Iqn> = map.targets().map(|target| target.iqn.clone()).collect();
@@ -199,7 +199,7 @@ impl Platform for LiveCluster<'_> {
         }
     }
 
-    async fn obstacle(&self, host: &str) -> Result<Option<String>> {
+    async fn obstacle(&self, host: &str, may_stall: bool) -> Result<Option<String>> {
         let id = service::id(host)?;
         let (map, now) = (self.session.map().await?, self.session.now());
         // A daemon that misses probes may still serve its hosts, so only the map counts.
@@ -213,7 +213,7 @@ impl Platform for LiveCluster<'_> {
         if let Some(recent) = recent.filter(|_| map.lus().any(|lu| !lu.released)) {
             return Ok(Some(Obstacle::RecentlyStarted(recent.id.clone()).to_string()));
         }
-        let verdict = stop::run(self.session, std::slice::from_ref(&id)).await?;
+        let verdict = stop::run(self.session, std::slice::from_ref(&id), may_stall).await?;
         let notes = verdict.joined_notes();
         match verdict.into_result() {
             Ok(()) => {

@@ -51,8 +51,8 @@ pub(super) trait Platform {
     async fn redeploy(&self, host: &str) -> Result<()>;
     /// Removes a daemon now. cephadm then creates it again, which unlike a redeployment runs the init containers.
     async fn recreate(&self, host: &str) -> Result<()>;
-    /// Why the host's daemon must not stop now.
-    async fn obstacle(&self, host: &str) -> Result<Option<String>>;
+    /// Why the host's daemon must not stop now. `may_stall` accepts that hosts wait for it.
+    async fn obstacle(&self, host: &str, may_stall: bool) -> Result<Option<String>>;
     /// Shows progress.
     fn report(&self, line: &str);
 }
@@ -384,7 +384,7 @@ impl<P: Platform> Rollout<'_, P> {
                 None if is_alone && may_interrupt => None,
                 // The last daemon stays up in the map when it dies. Silence alone does not prove that it has.
                 None if daemon.up_from.is_none() && (daemon.has_failed || may_interrupt) => None,
-                None => self.platform.obstacle(host).await?,
+                None => self.platform.obstacle(host, may_interrupt).await?,
             };
             let Some(mut obstacle) = obstacle else { return Ok(state) };
             if is_alone && daemon.up_from.is_some() {

@@ -25,6 +25,9 @@ const STOP_TIMEOUT_S: u32 = 110;
 /// The directory of the admin socket, below the container's data directory, where cephadm creates it. After a boot,
 /// `/var/run/ceph/FSID` is missing until one of Ceph's own daemons starts.
 const RUN_DIR: &str = "run";
+/// The directory of the nightly backups, below the container's data directory. The entry point makes them if it is mounted.
+const BACKUP_DIR: &str = "backups";
+const BACKUP_MOUNT: &str = "/var/backups/lus:z";
 /// The directory with the link to the node's own keyring, below the container's data directory.
 const KEY_DIR: &str = "key";
 /// An argument of LUS 0.3's specification. It prevents the start where the hard limit is lower.
@@ -69,9 +72,10 @@ impl Container {
             // cephadm's service discovery for Prometheus names the first port. The NVMe ports are left out, because
             // cephadm refuses to deploy on a node where another program, such as ceph-nvmeof, has a listed port.
             "ports": [METRICS_PORT, 3260, PEER_PORT],
-            "dirs": [RUN_DIR],
+            "dirs": [BACKUP_DIR, RUN_DIR],
             "volume_mounts": {
                 "/etc/ceph": "/etc/ceph:ro,z",
+                BACKUP_DIR: BACKUP_MOUNT,
                 RUN_DIR: "/var/run/ceph:z",
                 format!("/var/log/ceph/{fsid}"): "/var/log/ceph:z",
                 format!("/var/lib/ceph/{fsid}/crash"): "/var/lib/ceph/crash:z",
@@ -93,6 +97,10 @@ impl Container {
             next.envs.push(format!("LUS_PEER_PORT={PEER_PORT}"));
             next.ports.retain(|port| *port != OLD_PEER_PORT);
             next.ports.push(PEER_PORT);
+        }
+        if !self.dirs.iter().any(|dir| dir == BACKUP_DIR) {
+            next.dirs.push(BACKUP_DIR.to_owned());
+            next.volume_mounts.insert(BACKUP_DIR.to_owned(), json!(BACKUP_MOUNT));
         }
         next.envs.extend(self.pool().is_none().then(|| format!("{POOL_ENV}{pool}")));
         next
@@ -205,8 +213,9 @@ mod tests {
         assert_eq!(spec["extra_entrypoint_args"], json!(["-x"]));
         assert_eq!(spec["spec"]["args"], json!(["--net=host", "--cpus=4"]));
         assert_eq!(spec["spec"]["ports"], json!([10009, 3260, 10010]));
-        let sources: Vec<_> = new.volume_mounts.keys().collect();
-        assert_eq!(sources, ["/srv", "/var/lib/ceph/F/config/ceph.conf", "key/keyring"]);
+        let sources = BTreeSet::from_iter(new.volume_mounts.keys().map(String::as_str));
+        assert_eq!(sources, ["/srv", "/var/lib/ceph/F/config/ceph.conf", "backups", "key/keyring"].into());
+        assert_eq!(new.dirs, ["backups", "key"]);
     }
 
     #[test]

@@ -93,7 +93,7 @@ mod tests {
             "  image: \"x/lusd:1\"\n",
             "  - \"--stop-timeout=110\"\n",
             "  ports:\n  - 10009\n  - 3260\n  - 10010\n",
-            "  dirs:\n  - \"run\"\n",
+            "  dirs:\n  - \"backups\"\n  - \"run\"\n",
             "    run: \"/var/run/ceph:z\"\n",
             "    /var/log/ceph/19870b3c-8b62-466d-9486-786ae60cd7f7: \"/var/log/ceph:z\"\n",
         ] {

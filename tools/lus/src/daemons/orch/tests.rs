@@ -201,7 +201,7 @@ impl Platform for Command<'_> {
         })
     }
 
-    async fn obstacle(&self, host: &str) -> Result<Option<String>> {
+    async fn obstacle(&self, host: &str, _: bool) -> Result<Option<String>> {
         self.call(|model| {
             let is_last = model.gateways.iter().all(|(other, gateway)| gateway.serves() == (other == host));
             let are_all_silent = model.gateways.keys().eq(&model.silent);

@@ -205,6 +205,7 @@ impl<'a> Images<'a> {
                     || Failure::not_found(format!("no such image {spec}; give the disk a size to create it"));
                 let size = disk.size.ok_or_else(no_size)?;
                 Size(size).in_blocks(given.block_size()).map_err(Failure::invalid)?;
+                lus_map::check_new_name("image name", spec.image())?;
                 self.check_creation(map, &pool, disk, spec).await?;
                 found
                     .notes

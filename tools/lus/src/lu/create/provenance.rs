@@ -188,8 +188,8 @@ impl<'a> Provenance<'a> {
         }
     }
 
-    /// Says why `wwn` must not go to the image `found` of `pool`, if a removed disk had it with other content. A WWN is free
-    /// again once that content is deleted and no host has the disk.
+    /// Says why `wwn` must not go to the image `found` of `pool`, if a removed disk had it with other content. See also
+    /// [`had_other_image`](Self::had_other_image), for content that was deleted.
     pub(crate) async fn wwn_conflict(
         &mut self,
         wwn: &str,
@@ -217,6 +217,12 @@ impl<'a> Provenance<'a> {
             }
             _ => Ok(None),
         }
+    }
+
+    /// Whether the last removed disk with `wwn` had another image than `found`.
+    pub(crate) fn had_other_image(&self, wwn: &str, found: &str) -> bool {
+        let last = self.index.get(&Key::Wwn(wwn.to_owned())).map(|at| &self.removed[*at]);
+        last.is_some_and(|lu| !matches!(&lu.backend, Backend::Rbd { image_id, .. } if image_id == found))
     }
 
     /// Describes the image of the removed disk that once had `name`, if that image still exists.

@@ -6,12 +6,13 @@ use lusd_ceph::Errno;
 
 use super::snap::{find_group, find_set, member_disks, set_name};
 use crate::cli::error::{Failure, Result};
-use crate::cli::fail_if_exists::{FailIfExists, creation};
+use crate::cli::existing::{IfExists, creation};
 use crate::cli::output::{Reply, print_stderr};
 use crate::cli::size::Size;
 use crate::cluster::image;
 use crate::cluster::session::Session;
 use crate::lu::clone::{Source, check_object_size};
+use crate::lu::create::is_unwritten;
 use crate::lu::{LuCommand, free_space};
 
 /// Parses `GROUP@SNAPSHOT`.
@@ -29,7 +30,7 @@ pub(super) async fn clone(
     new: &GroupName,
     pool: Option<&str>,
     object_size: Option<Size>,
-    if_exists: FailIfExists,
+    if_exists: IfExists,
 ) -> Result<Reply> {
     let (map, _) = find_group(session, name).await?;
     let set = find_set(session, name, snapshot).await?;
@@ -65,7 +66,9 @@ pub(super) async fn clone(
                     format!("image {spec} already exists: choose another group name"),
                 ));
             }
-            if_exists.refuse(format!("clone {spec} already exists"))?;
+            if_exists
+                .accept(&format!("clone {spec} already exists"), is_unwritten(&into, &spec, &id))
+                .await?;
             check_object_size(&into, &spec, &id, object_size).await?;
         } else {
             new_in.push(into);
@@ -81,7 +84,7 @@ pub(super) async fn clone(
         ));
     }
     if map.disk_group(new).is_some() {
-        if_exists.refuse(format!("disk group {new} already exists"))?;
+        if_exists.accept(&format!("disk group {new} already exists"), async { Ok(true) }).await?;
     }
     let existed = new_in.len() < clones.len();
     free_space::require_new_images(session, "the group clone", &new_in).await?;
@@ -90,5 +93,5 @@ pub(super) async fn clone(
         print_stderr(Box::pin(command.run(session)).await?.joined_notes());
     }
     let changed = session.change(|map, origin| disk_group::add(map, origin, new, &names)).await?;
-    if_exists.check(creation(existed, changed.message))
+    Ok(creation(existed, changed.message))
 }

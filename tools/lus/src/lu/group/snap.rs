@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use tokio::time::timeout;
 
 use crate::cli::error::{Failure, Kind, Result};
-use crate::cli::fail_if_exists::{EXISTED, FailIfExists};
+use crate::cli::existing::{EXISTED, IfExists};
 use crate::cli::options::Really;
 use crate::cli::output::{Reply, count, print_stderr};
 use crate::cli::table::{Align, Column, table};
@@ -22,7 +22,7 @@ use crate::cluster::session::Session;
 use crate::lu::disk::Disk;
 use crate::lu::hold::{HOLD_EXAMPLES, Tag};
 use crate::lu::snap::patience::Patience;
-use crate::lu::snap::{IgnoreMirror, SnapCommand};
+use crate::lu::snap::{IgnoreMirror, PurgeConfirmation, SnapCommand};
 use crate::lu::{LuCommand, resync, rollback};
 
 /// How long a failed attempt waits for the members' owners to remove its snapshots. A failover takes a few seconds.
@@ -34,9 +34,8 @@ const WATCHERS_TIMEOUT: Duration = Duration::from_secs(8);
 
 const CREATE_EXAMPLES: &str = "Examples:\
  \n    lus lu group snap create db monday\
- \n    lus lu group snap create db@monday --fail-if-exists\
- \n\nIf the snapshot exists, the command succeeds and leaves its older data. A script that may roll back to it should pass \
- --fail-if-exists.\
+ \n    lus lu group snap create db@monday\
+ \n\nIf the snapshot exists, the command fails with EEXIST.\
  \n\nThe daemons hold I/O on all members for about a second, and for 2.6 s at most. The snapshots contain what the disks \
  would after a power failure of the host. Every member must be served. If an owner changes or the hold runs out, the \
  command retries for two minutes. It then fails with EAGAIN, leaves no snapshot, and can be repeated.\
@@ -46,7 +45,7 @@ const CREATE_EXAMPLES: &str = "Examples:\
 const ROLLBACK_EXAMPLES: &str = "Examples:\
  \n    lus lu group snap rollback db monday                            only list the affected hosts\
  \n    lus lu group snap rollback db monday --yes-i-really-mean-it\
- \n\nUnmount the disks on all hosts first. All members report NOT READY, and NVMe hosts wait, until every one is rolled back. That takes minutes for large disks, even empty ones. If the command \
+ \n\nUnmount the disks on all hosts first. The command is refused while a host writes, or a member is released. All members report NOT READY, and NVMe hosts wait, until every one is rolled back. That takes minutes for large disks, even empty ones. If the command \
  is interrupted, they stay not ready until you repeat it.";
 
 /// The subcommands of `lus lu group snap`.
@@ -62,7 +61,7 @@ pub(crate) enum GroupSnapCommand {
         #[arg(value_name = "NAME", value_parser = set_name)]
         snapshot: String,
         #[command(flatten)]
-        if_exists: FailIfExists,
+        if_exists: IfExists,
     },
     /// List the snapshots of a disk group
     Ls {
@@ -87,7 +86,7 @@ pub(crate) enum GroupSnapCommand {
         #[arg(value_name = "GROUP")]
         group: GroupName,
         #[command(flatten)]
-        force: IgnoreMirror,
+        purge: PurgeConfirmation,
     },
     /// Keep a snapshot of a disk group from being removed, as during a backup
     #[command(after_long_help = HOLD_EXAMPLES)]
@@ -131,14 +130,14 @@ impl GroupSnapCommand {
     pub(super) async fn run(&self, session: &Session) -> Result<Reply> {
         match self {
             Self::Create { group, snapshot, if_exists } => {
-                if_exists.check(create(session, group, snapshot).await?)
+                if_exists.check(create(session, group, snapshot).await?, async { Ok(false) }).await
             }
             Self::Ls { group } => {
                 let (map, _) = find_group(session, group).await?;
                 Ok(list(&map, &all_sets(session, group).await?))
             }
-            Self::Rm { group, snapshot, force } => remove(session, group, Some(snapshot), *force).await,
-            Self::Purge { group, force } => remove(session, group, None, *force).await,
+            Self::Rm { group, snapshot, force } => remove(session, group, Some(snapshot), *force, true).await,
+            Self::Purge { group, purge } => remove(session, group, None, purge.force, purge.is_given()).await,
             Self::Hold { group, snapshot, tag } => tag.hold_group(session, group, snapshot).await,
             Self::Release { group, snapshot, tag } => tag.release_group(session, group, snapshot).await,
             Self::Rollback { group, snapshot, really } => {
@@ -230,7 +229,7 @@ async fn create(session: &Session, name: &GroupName, snapshot: &str) -> Result<R
     let done = |set: &SnapshotSet, pause: Option<Duration>, message| {
         let mut json = entry(&map, set);
         json["pause_s"] = json!(pause.map(|pause| pause.as_secs_f64()));
-        json[EXISTED] = json!(pause.is_none() && !session.is_repeated());
+        json[EXISTED] = json!(pause.is_none() && !session.has_made(set.created));
         Reply::data("", json).note(message)
     };
     match find_set(session, name, snapshot).await {
@@ -241,7 +240,7 @@ async fn create(session: &Session, name: &GroupName, snapshot: &str) -> Result<R
                 format!("snapshot '{name}@{snapshot}' already exists, made {}", set.created),
             ));
         }
-        Err(failure) if failure.kind == Kind::Absent => {}
+        Err(failure) if failure.kind == Kind::Absent => lus_map::check_new_name("snapshot name", snapshot)?,
         Err(failure) => return Err(failure),
     }
     if group.members.is_empty() {
@@ -329,6 +328,7 @@ async fn remove(
     name: &GroupName,
     wanted: Option<&str>,
     force: IgnoreMirror,
+    is_confirmed: bool,
 ) -> Result<Reply> {
     let (map, group) = find_group(session, name).await?;
     disk_group::check_no_rollback(&group)?;
@@ -339,6 +339,9 @@ async fn remove(
         Some(snapshot) => Reply::done(format!("snapshot '{name}@{snapshot}' removed")),
         None => Reply::done(format!("{} of disk group '{name}' removed", count(sets.len(), "snapshot"))),
     };
+    if !is_confirmed {
+        PurgeConfirmation::refuse(&format!("disk group {name}"), sets.iter().map(|set| &set.name))?;
+    }
     // Each disk gets one new copy, however many of its snapshots rbd-mirror needs.
     let lus = BTreeSet::from_iter(sets.iter().flat_map(|set| &set.members).copied().filter(|_| force.yes));
     let done = remove_sets(session, &map, sets, force).await.map(|()| reply);

@@ -14,7 +14,7 @@ fn unconfirmed_prune_is_refused_if_it_destroys_a_ram_disk_or_takes_a_logged_in_h
     site.log_in();
     site.needs_confirmation("disks: 'ram:r'", "--prune", 16, "removing target STORE takes a disk from WEB");
     for risk in ["destroys its data", "removing host WEB"] {
-        site.refuses("{}", "--prune", 1, risk);
+        site.needs_confirmation("{}", "--prune", 1, risk);
     }
     assert!(changed(&site.apply("{}", &format!("--prune {REALLY}"))));
 }

@@ -37,7 +37,8 @@ const SETUP: &str = "
     target create nqn.2026-11.com.example:nvme --serial 0123 --model no;
     target copy nqn.2026-11.com.example:nvme on";
 
-const NOT_PROPERTIES: [&str; 4] = ["--fail-if-exists", "--off", "--replace", "--yes-i-really-mean-it"];
+const NOT_PROPERTIES: [&str; 5] =
+    ["--fail-if-exists", "--if-not-exists", "--off", "--replace", "--yes-i-really-mean-it"];
 
 /// Fields that the comparison ignores, because they only say when and where an object was created.
 const MAP_HISTORY: &[&str] = &["epoch", "created", "modified", "image_id", "pool_id"];

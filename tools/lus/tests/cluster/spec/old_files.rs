@@ -124,6 +124,7 @@ fn apply_refuses_a_disks_former_name_that_another_image_now_has() {
     let (site, files) = exported();
     site.run("lu rename POOL/a POOL/b");
     assert!(!changed(&site.apply("disks: POOL/a", "--prune")));
+    site.refuses("disks: {name: POOL/a, size: 64M}", "", 22, "POOL/a is a former name of POOL/b");
     site.run("rbd create POOL/a --size 8M");
     site.refuses("disks: POOL/a", "--prune", 17, "both an image and a former name of POOL/b");
     assert!(!changed(&site.apply(&files[0], "--prune")));

@@ -84,6 +84,7 @@ impl Site {
     /// Registers a daemon, and records that the host `WEB` is logged in to the target `STORE` through it.
     pub(super) fn log_in(&self) {
         let (id, up_from) = self.f.register("a", "127.0.0.1:0/1", &[]);
+        self.f.confirm_as(&(id.clone(), up_from));
         let store = self.f.store();
         let (logins, when) = (LoginStore::new(store.objects()), store.origin().when);
         let login = Login {

@@ -431,9 +431,7 @@ impl<'a> Script<'a> {
 
     /// Lets the user restart `daemon`, unless that would stall any host. Returns true if a new instance is up.
     async fn offer_restart(&mut self, daemon: &DaemonId) -> Result<bool> {
-        let check = stop::run(self.session, std::slice::from_ref(daemon)).await?.into_json();
-        if check["ok_to_stop"] != true || check["hosts_that_wait"].as_array().is_none_or(|it| !it.is_empty())
-        {
+        if stop::run(self.session, std::slice::from_ref(daemon), false).await?.into_result().is_err() {
             let why = command!("lus daemon ok-to-stop {}", daemon);
             print_stderr(format_args!("skipping the restart, which could stall hosts; see: {why}"));
             return Ok(false);

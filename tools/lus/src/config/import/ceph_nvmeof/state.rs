@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 
+use crate::config::import::fields::{Format, Ignored};
 use crate::config::import::json;
 
 /// Maximum size of a value. A host with three encrypted keys has about 2 KiB.
@@ -15,12 +16,42 @@ const VALUE_BYTES_MAX: usize = 16 << 10;
 const TRANSIENT: [&str; 5] =
     ["omap_version", "lbgroup_", "ns-refresh-size_", "connected-del-host_", "update-trigger"];
 
+/// The fields of all versions, by the prefix of the entry's key. Those that are not read only steered the request, or placed
+/// it on a gateway.
+const FORMAT: &Format = &[
+    (
+        "/subsystem",
+        "subsystem_nqn serial_number model_name dhchap_key key_encrypted network_mask use_group_config_network_masks \
+         secure_listeners no_group_append enable_ha ana_reporting",
+    ),
+    (
+        "/namespace",
+        "subsystem_nqn rbd_pool_name rados_namespace_name rbd_image_name nsid uuid block_size read_only no_auto_visible \
+         encryption_entries encryption_algorithm location trash_image disable_auto_resize anagrpid create_image size \
+         rbd_data_pool_name force",
+    ),
+    (
+        "/host",
+        "subsystem_nqn host_nqn psk psk_encrypted dhchap_key key_encrypted dhchap_ctrlr_key ctrlr_key_encrypted",
+    ),
+    (
+        "/listener",
+        "nqn traddr trsvcid secure adrfam host_name gateway_name auto_ha_state verify_host_name force",
+    ),
+    ("/ns-host", "subsystem_nqn nsid host_nqn force"),
+    (
+        "/qos",
+        "subsystem_nqn nsid rw_ios_per_second rw_mbytes_per_second r_mbytes_per_second w_mbytes_per_second uuid OBSOLETE_uuid force",
+    ),
+];
+
 /// The entries of each kind, by subsystem.
 #[derive(Default)]
 pub(super) struct State {
     pub(super) subsystems: BTreeMap<String, Entries>,
     /// The keys of other kinds.
     pub(super) unknown: Vec<String>,
+    pub(super) ignored: Ignored,
 }
 
 /// The entries that name one subsystem.
@@ -51,6 +82,8 @@ pub(super) struct Subsystem {
     pub(super) key_encrypted: bool,
     /// The networks in which the gateways listen without a listener entry.
     pub(super) network_mask: serde_json::Value,
+    /// Whether the networks come from the gateways' configuration instead.
+    pub(super) use_group_config_network_masks: bool,
     pub(super) secure_listeners: bool,
 }
 
@@ -137,6 +170,8 @@ impl State {
         } else if !TRANSIENT.into_iter().any(is) {
             self.unknown.push(key.to_owned());
         }
+        let kind = if is("ns_host_") { "ns-host" } else { key.split('_').next().unwrap_or_default() };
+        self.ignored.scan(FORMAT, &format!("/{kind}"), value);
         Ok(())
     }
 

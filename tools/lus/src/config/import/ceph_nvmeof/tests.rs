@@ -96,6 +96,18 @@ fn open_subsystem_with_only_tls_listeners_is_locked_out() {
 }
 
 #[test]
+fn subsystem_without_a_listener_admits_no_address_and_unknown_fields_are_reported() {
+    let mut entries = sample();
+    assert!(planned(&entries, None).unwrap().allow.is_empty());
+    entries.retain(|name, _| !name.starts_with("listener_"));
+    entries[&format!("host_{OPEN}_*")]["read_only"] = true.into();
+    let plan = planned(&entries, None).unwrap();
+    assert_eq!(Vec::from_iter(plan.allow.keys().map(Iqn::as_str)), [CLOSED]);
+    let ignored = plan.changes.iter().filter_map(|it| it.why.strip_prefix("LUS does not read "));
+    assert_eq!(Vec::from_iter(ignored), ["read_only", "max_namespaces"]);
+}
+
+#[test]
 fn truncated_entry_is_an_error() {
     let value = sample()[&format!("host_{CLOSED}_nqn.2026-11.io.lus:db")].to_string();
     assert!((0..value.len()).all(|cut| State::default().add("host_x", &value.as_bytes()[..cut]).is_err()));

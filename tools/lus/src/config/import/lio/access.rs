@@ -88,7 +88,9 @@ impl<'a> Grants<'a> {
             // An ACL's `authentication` value of -1 means that the portal group's setting applies.
             let requires_chap = acl.attributes.number("authentication").map_or(requires_chap, |on| on != 0);
             let grant = Grant { tag, auth: &acl.auth, requires_chap, luns };
-            self.acls.entry(Iqn::normalize(&acl.node_wwn)).or_default().push(grant);
+            let name = Iqn::normalize(&acl.node_wwn);
+            plan.report_spelling("host", &acl.node_wwn, &name);
+            self.acls.entry(name).or_default().push(grant);
         }
     }
 }

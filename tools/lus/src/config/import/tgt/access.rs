@@ -12,23 +12,22 @@ use crate::config::import::plan::{Plan, RawCredentials};
 /// The secret that `tgt-admin --dump` writes in place of the real one.
 const DUMP_PLACEHOLDER: &str = "PLEASE_CORRECT_THE_PASSWORD";
 
-/// The initiators that a target admits. tgt admits an initiator that matches an address *or* a name. LUS requires
-/// both, so a target with addresses and names becomes more restrictive.
+/// The initiators that a target admits. Up to 1.0.82, tgt requires an initiator's address *and* its name. Later
+/// versions need only one of them. The file does not say which version read it, so LUS requires both.
 pub(super) struct Admission<'a> {
-    rule: Rule,
+    sources: Sources,
     names: &'a [Value],
     /// The `initiator-address` lines that never match, with the reasons.
     ineffective: Vec<(&'a Value, &'static str)>,
 }
 
-enum Rule {
-    Anybody,
-    /// Any initiator from these networks. The set is not empty.
+/// The addresses from which initiators may log in.
+enum Sources {
+    Any,
+    /// The set is not empty.
     Networks(BTreeSet<Network>),
-    /// Only the named initiators. The text explains a difference from tgt.
-    Names(Option<String>),
-    /// No initiator, for this reason.
-    Nobody(&'static str),
+    /// No address, for this reason.
+    None(&'static str),
 }
 
 impl<'a> Admission<'a> {
@@ -45,31 +44,21 @@ impl<'a> Admission<'a> {
                 },
             }
         }
-        let names_only =
-            |before: &str| Rule::Names(Some(format!("{before}; LUS admits only the named hosts")));
-        let rule = match () {
-            () if uses_isns => Rule::Nobody("an iSNS server decided which hosts could log in"),
-            () if has_all || (addresses.is_empty() && names.is_empty()) => Rule::Anybody,
-            () if addresses.is_empty() => names_only(
-                "tgt admitted any initiator, because initiator-name has no effect without initiator-address",
-            ),
-            () if networks.is_empty() && names.is_empty() => Rule::Nobody("no initiator-address can match"),
-            () if networks.is_empty() => Rule::Names(None),
-            // Administrators add a loopback address to make initiator-name take effect.
-            () if !names.is_empty() && networks.iter().all(is_loopback) => {
-                names_only("tgt also admitted any initiator on its own machine")
-            }
+        let sources = match () {
+            () if uses_isns => Sources::None("an iSNS server decided which hosts could log in"),
+            () if has_all || addresses.is_empty() => Sources::Any,
+            () if networks.is_empty() => Sources::None("no initiator-address can match"),
             () if networks.len() > ALLOWED_MAX => {
-                Rule::Nobody("it has more initiator-address lines than an address rule can hold")
+                Sources::None("it has more initiator-address lines than an address rule can hold")
             }
-            () => Rule::Networks(networks),
+            () => Sources::Networks(networks),
         };
-        Self { rule, names, ineffective }
+        Self { sources, names, ineffective }
     }
 
     /// Whether the imported target admits initiators that are not among its hosts.
     pub(super) fn is_open(&self) -> bool {
-        matches!(self.rule, Rule::Anybody | Rule::Networks(_))
+        self.names.is_empty() && !matches!(self.sources, Sources::None(_))
     }
 
     /// Adds the hosts and the address rule of `target` to the plan.
@@ -80,19 +69,20 @@ impl<'a> Admission<'a> {
             let why = format!("it never matched in tgt: {why}");
             plan.skip(format!("initiator-address {} at {}", address.text, address.at), why);
         }
-        match self.rule {
-            Rule::Nobody(why) => {
-                return plan.skip(what, format!("{why}; logins fail until you run: {add_host}"));
-            }
-            Rule::Anybody | Rule::Names(None) => {}
-            Rule::Names(Some(difference)) => {
-                plan.change(what, format!("{difference}. To add one: {add_host}"))
-            }
-            Rule::Networks(networks) => {
-                if !self.names.is_empty() {
+        let has_names = !self.names.is_empty();
+        if has_names && !matches!(self.sources, Sources::None(_)) {
+            let why = "tgt 1.0.83 and later also admitted hosts without an initiator-name; LUS admits only the named ones";
+            plan.change(&what, format!("{why}. To add one: {add_host}"));
+        }
+        match self.sources {
+            Sources::Any => {}
+            Sources::None(why) if has_names => plan.admit_no_address(target, why),
+            Sources::None(why) => plan.skip(what, format!("{why}; logins fail until you run: {add_host}")),
+            Sources::Networks(networks) => {
+                if has_names {
                     let allow = command!("lus target allow {} NETWORK...", target);
-                    let why = "tgt admitted the named initiators from any address; LUS admits them only from the \
-                               addresses of initiator-address";
+                    let why = "tgt 1.0.83 and later admitted the named hosts from any address; LUS admits them only from \
+                               the addresses of initiator-address";
                     plan.change(&what, format!("{why}. To set other addresses: {allow}"));
                 }
                 if networks.iter().any(is_loopback) {

@@ -99,6 +99,47 @@ fn initiator_address_that_tgt_could_never_match_leaves_the_target_closed() {
     }
 }
 
+/// Up to 1.0.82, tgt needs the address and the name to match. Later versions admit a superset.
+#[test]
+fn import_admits_exactly_the_initiators_that_every_version_of_tgt_admits() {
+    let (name, inside, outside) = ("iqn.1994-05.com.redhat:a", "192.0.2.7", "198.51.100.7");
+    let iqn: lus_map::Iqn = "iqn.2012-04.com.example:t".parse().unwrap();
+    for (address, matching) in [
+        ("", &[inside, outside][..]),
+        ("initiator-address ALL", &[inside, outside]),
+        ("initiator-address 192.0.2.0/24", &[inside]),
+        ("initiator-address 127.0.0.1", &[]),
+        ("initiator-address 192.0.2.7/32", &[]),
+    ] {
+        for names in [String::new(), format!("initiator-name {name}")] {
+            let map = made(&target(&format!("{address}\n{names}")).unwrap());
+            let allow = &map.target(&iqn).unwrap().allow;
+            for (host, from) in
+                [name, "iqn.1994-05.com.redhat:b"].into_iter().flat_map(|it| [(it, inside), (it, outside)])
+            {
+                let is_allowed =
+                    allow.is_empty() || allow.iter().any(|it| it.contains(from.parse().unwrap()));
+                assert_eq!(
+                    is_allowed && map.admits(&iqn, &host.parse().unwrap()),
+                    matching.contains(&from) && (names.is_empty() || host == name),
+                    "{host} from {from}, with: {address} {names}"
+                );
+            }
+        }
+    }
+}
+
+#[test]
+fn import_reports_each_name_that_loses_its_capitals() {
+    let [target, host] = ["iqn.2012-04.com.example:SQL", "iqn.1994-05.com.redhat:DB1"];
+    let plan = read(&format!("<target {target}>\ninitiator-name {host}\n</target>")).unwrap();
+    for name in [target, host] {
+        let is_reported =
+            plan.changes.iter().any(|it| it.what.contains(name) && it.why.contains(&name.to_lowercase()));
+        assert!(is_reported, "{name}: {:?}", plan.changes);
+    }
+}
+
 #[test]
 fn initiator_addresses_become_the_targets_allowed_networks() {
     let map = made(&read(SAMPLE).unwrap());
@@ -107,7 +148,7 @@ fn initiator_addresses_become_the_targets_allowed_networks() {
         (target.open, Vec::from_iter(target.allow.iter().map(ToString::to_string)).join(" "))
     };
     assert_eq!(access("web"), (true, "192.0.2.0/24 2001:db8::7".to_owned()));
-    assert_eq!(access("db"), (false, String::new()));
+    assert_eq!(access("db"), (false, "127.0.0.1".to_owned()));
     assert_eq!(map.epoch().0, 2, "the target and its rule are one change");
 
     let too_many = Vec::from_iter((0..257).map(|n| format!("initiator-address 2001:db8::{n}")));

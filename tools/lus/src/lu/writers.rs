@@ -1,0 +1,80 @@
+//! Finds a host that still writes to a disk, from the daemons' load reports.
+
+use std::time::Duration;
+
+use lus_map::activity::LoadReport;
+use lus_map::{LuId, LusMap};
+use lusd_ceph::Errno;
+use tokio::time::sleep;
+
+use crate::cli::error::{Failure, Result};
+use crate::cli::output::print_stderr;
+use crate::cluster::session::Session;
+
+/// The number of samples. A busy ext4 commits every 5 s, and the heartbeats of cluster file systems are more frequent.
+const SAMPLES: u32 = 6;
+/// A daemon repeats its last report for a little less than this.
+const INTERVAL: Duration = Duration::from_secs(1);
+
+/// Watches `lus` for some seconds.
+///
+/// # Errors
+/// EBUSY as soon as a host writes to one of them; EAGAIN if a daemon does not answer.
+pub(super) async fn require_none(session: &Session, map: &LusMap, lus: &[LuId]) -> Result<()> {
+    print_stderr(format_args!("checking for {SAMPLES} s that no host writes"));
+    // The first report covers the time before the command.
+    session.store().query_activity().await?;
+    for _ in 0..SAMPLES {
+        sleep(INTERVAL).await;
+        let activity = session.store().query_activity().await?;
+        if activity.missing + activity.unsupported > 0 {
+            let why = "a daemon does not answer, so a host may be writing; nothing was changed. Repeat the command, or unmap \
+                       the disk";
+            return Err(Failure::new(Errno::EAGAIN, why));
+        }
+        for report in activity.daemons {
+            if let Some((host, lu)) = lus.iter().find_map(|lu| Some((writer(&report, lu)?, map.lu_name(lu))))
+            {
+                let why = format!(
+                    "{host} writes to {lu}, and would corrupt the restored data; nothing was changed. Unmount the disk \
+                     there, or unmap it"
+                );
+                return Err(Failure::new(Errno::EBUSY, why));
+            }
+        }
+    }
+    Ok(())
+}
+
+fn writer(report: &LoadReport, lu: &LuId) -> Option<String> {
+    let id = lu.to_string();
+    let named = report.rows.iter().find(|row| row.id == id && row.load.writes > 0);
+    // A daemon of version 1.0.0-rc.1 does not say to which disks the omitted rows write.
+    let is_omitted =
+        report.rest.writes > 0 && (report.more_written.is_empty() || report.more_written.contains(&id));
+    named.map(|row| format!("host {}", row.host)).or(is_omitted.then(|| "a host".to_owned()))
+}
+
+#[cfg(test)]
+mod tests {
+    use lus_map::activity::{Load, Row};
+
+    use super::*;
+    use crate::testing::lu_id;
+
+    #[test]
+    fn writer_is_found_even_if_busier_hosts_fill_the_report() {
+        let row = |lu, writes, read_us| Row {
+            host: "h".to_owned(),
+            id: lu_id(lu).to_string(),
+            load: Load { reads: 1, writes, read_us, ..Load::default() },
+            ..Row::default()
+        };
+        let mut report = LoadReport::default();
+        report.set_busiest(vec![row(1, 1, 9), row(2, 0, 8), row(3, 1, 1), row(4, 0, 1)], 2);
+        let writers = |report: &LoadReport| [1, 2, 3, 4].map(|lu| writer(report, &lu_id(lu)));
+        assert_eq!(writers(&report), [Some("host h".to_owned()), None, Some("a host".to_owned()), None]);
+        report.more_written.clear();
+        assert!(writers(&report).iter().all(Option::is_some));
+    }
+}
