@@ -193,9 +193,9 @@ async fn with_session(global: &Global, mut given: Option<&mut Command>) -> Resul
         reply = connected.report(&session, reply).await;
     }
     if let Some(failure) = session.unconfirmed_failure() {
-        // The restore of a lost map, or of another site's, precedes the start of the daemons that it lists.
+        // The restore of a lost map precedes the start of the daemons that it lists, and no daemon serves a disabled map.
         let is_recovery =
-            was_lost || (is_restore && session.map().await.is_ok_and(|map| !map.meta().is_enabled()));
+            was_lost || (!global.require_ack && session.map().await.is_ok_and(|map| !map.meta().is_enabled()));
         reply = match has_ended && !is_recovery {
             true => with_failure(reply, failure),
             false => {

@@ -13,6 +13,8 @@ use crate::cluster::session::Session;
 
 /// The number of samples. A busy ext4 commits every 5 s, and the heartbeats of cluster file systems are more frequent.
 const SAMPLES: u32 = 6;
+/// The command fails when this many samples lack a daemon.
+const MAX_MISSES: u32 = 3;
 /// A daemon repeats its last report for a little less than this.
 const INTERVAL: Duration = Duration::from_secs(1);
 
@@ -24,10 +26,14 @@ pub(super) async fn require_none(session: &Session, map: &LusMap, lus: &[LuId]) 
     print_stderr(format_args!("checking for {SAMPLES} s that no host writes"));
     // The first report covers the time before the command.
     session.store().query_activity().await?;
-    for _ in 0..SAMPLES {
+    let (mut quiet, mut misses) = (0, 0);
+    while quiet < SAMPLES {
         sleep(INTERVAL).await;
         let activity = session.store().query_activity().await?;
-        if activity.missing + activity.unsupported > 0 {
+        let is_missed = activity.missing + activity.unsupported > 0;
+        // The report that was late may have had a write.
+        (quiet, misses) = if is_missed { (0, misses + 1) } else { (quiet + 1, misses) };
+        if misses == MAX_MISSES {
             let why = "a daemon does not answer, so a host may be writing; nothing was changed. Repeat the command, or unmap \
                        the disk";
             return Err(Failure::new(Errno::EAGAIN, why));
