@@ -3,6 +3,7 @@ Inject random faults under host I/O and admin commands
 """
 
 import contextlib
+import errno
 import logging
 import pathlib
 import random
@@ -220,7 +221,7 @@ def _in_background(administrator: thrash.Administrator) -> Iterator[None]:
 
 class _RetryingLus:
     """
-    Retry a failed `lus` command. Each command is idempotent
+    Retry a failed `lus` command. Each command is idempotent, except a removal that is stored but unconfirmed
     """
 
     def __init__(self, lus: Callable[..., str]) -> None:
@@ -235,6 +236,8 @@ class _RetryingLus:
                 if time.monotonic() > end:
                     raise
                 log.info("`lus %s` is retried: %s", " ".join(words), error)
+                if error.exitstatus == errno.EAGAIN and words[1] in ("rm", "unmap") and "--if-exists" not in words:
+                    words = (*words, "--if-exists")
             time.sleep(PAUSE_SECONDS)
 
 

@@ -17,6 +17,7 @@ from admin_model.choice import Choices, NotApplicable
 from admin_model.cluster_actions import require_whole_cluster
 from admin_model.ledger import Key, Kind, Login, Pair, expected_logins
 from admin_model.model import Host, Target
+from admin_model.tls_actions import drop_old_tls_keys
 from admin_model.verify import verify
 from admin_model.world import REALLY, World
 from initiator import CHAP_NAME
@@ -49,7 +50,7 @@ def _adopt(world: World, key: Key) -> None:
     host = world.model.targets[key.target].hosts.setdefault(key.host, Host())
     if key.kind is Kind.TLS:
         if host.tls_key:
-            world.must("lus host tls drop-old", key.target, key.host, REALLY)
+            drop_old_tls_keys(world, key.target, key.host)
         host.requires_tls, host.tls_key = True, key.text
     else:
         host.secret = key.text

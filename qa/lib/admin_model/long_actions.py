@@ -9,12 +9,14 @@ from admin_model.choice import Choices, NotApplicable
 from admin_model.cluster_actions import owner_of
 from admin_model.disk_actions import is_unit, unmap_everywhere
 from admin_model.model import Disk, State
-from admin_model.site import COMMAND_S
-from admin_model.world import REALLY, Operation, World
+from admin_model.site import COMMAND_S, Result
+from admin_model.world import NO_REPORT, REALLY, Operation, World
 
 MODES = {"alone": 3, "overlap": 4, "interrupt": 4, "kill early": 1}
 # A killed command may have left a lock or a watch, which lasts for 30 s.
 ATTEMPTS = 3
+# A rollback first watches this long for hosts that write.
+WRITER_CHECK_S = 6
 
 
 def _is_free(world: World, disk: Disk) -> bool:
@@ -29,9 +31,13 @@ def _start(world: World, operation: Operation) -> None:
 
 def _complete(world: World, operation: Operation) -> None:
     """Repeats an interrupted command, which must complete it."""
-    for _ in range(ATTEMPTS if world.is_disturbed else 1):
+
+    def attempt() -> Result:
         _start(world, operation)
-        if (result := world.finish(operation)).ok:
+        return world.finish(operation)
+
+    for _ in range(ATTEMPTS if world.is_disturbed else 1):
+        if (result := world.repeat(attempt, NO_REPORT)).ok:
             return
     raise qa.Failed(f"repeating {operation} did not complete it: {result.output}")
 
@@ -55,7 +61,7 @@ def _run(world: World, choices: Choices, operation: Operation, must: bool) -> bo
     assert operation.process
     process = operation.process
     if mode == "kill early":
-        time.sleep(choices.fraction("delay"))
+        time.sleep(choices.fraction("delay") + (WRITER_CHECK_S if operation.verb == "lus lu snap rollback" else 0))
     elif mode != "alone":
         process.progress.wait(COMMAND_S)
     if mode == "overlap" and process.child.poll() is None:
@@ -73,7 +79,7 @@ def _run(world: World, choices: Choices, operation: Operation, must: bool) -> bo
         if owner:
             _stop_copy(world, operation.disk, owner)
         return True
-    if mode in ("interrupt", "kill early") or (must and world.is_disturbed):
+    if mode in ("interrupt", "kill early") or (must and (world.is_disturbed or NO_REPORT in result.output)):
         _complete(world, operation)
         return True
     qa.require(not must, f"{operation} failed without a reason that the model knows: {result.output}")

@@ -72,7 +72,8 @@ def _apply_is_refused(world: World, target: str, disk: str) -> None:
 
 def _check_other_target(world: World, target: str, other: str, disk: str) -> None:
     """The restrictions of a removed target do not reach another target that gets its host and its disk."""
-    world.must("lus target allow", target, ELSEWHERE)
+    # The daemons may still list the sessions that have just ended.
+    world.must("lus target allow", target, ELSEWHERE, REALLY)
     world.must("lus target rm", target, REALLY)
     world.must("PUT target", other)
     for host in (HOSTS["remote"], NEWCOMER):

@@ -9,6 +9,9 @@ from admin_model.nvme_multipath import NvmeHost
 from admin_model.world import REALLY, World
 from initiator import RETRY_S
 
+# The failure of `lus host tls drop-old` if a daemon has not ended its connections.
+NOT_DISCONNECTED = "connections with a withdrawn key may remain"
+
 
 def _choose(world: World, choices: Choices, needs_key: bool) -> tuple[NvmeHost, Host]:
     target = world.model.targets.get(world.subsystem)
@@ -21,6 +24,11 @@ def _choose(world: World, choices: Choices, needs_key: bool) -> tuple[NvmeHost, 
 def _expect(host: NvmeHost, what: str, key: str, is_admitted: bool) -> None:
     outcome = "admitted" if is_admitted else "refused"
     qa.await_true(f"{host} is {outcome} with {what}", lambda: host.may_connect(key) == is_admitted, RETRY_S, pause=0.5)
+
+
+def drop_old_tls_keys(world: World, subsystem: str, host: str) -> None:
+    result = world.repeat(lambda: world.run("lus host tls drop-old", subsystem, host, REALLY, must=not world.is_disturbed), NOT_DISCONNECTED)
+    qa.require(result.ok, f"lus host tls drop-old has failed: {result.output}")
 
 
 @action("nvme", 1.5)
@@ -36,7 +44,7 @@ def set_tls_key(world: World, choices: Choices) -> None:
     _expect(host, "plain text", "", False)
     if old:
         _expect(host, "its former key", old, True)
-    world.must("lus host tls drop-old", world.subsystem, host.name, REALLY)
+    drop_old_tls_keys(world, world.subsystem, host.name)
     if old:
         _expect(host, "a dropped key", old, False)
 

@@ -3,6 +3,7 @@
 import dataclasses
 import os
 import shlex
+import time
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
@@ -24,6 +25,10 @@ REMEMBERING = {
     *(f"lus {it}" for it in ("apply", "import", "target create", "host add", "host rename", "host group add", "lun map", "lu add", "lu restore")),
     *(f"PUT {route}" for route in ("target", "targetauth", "targetlun", "client", "clientlun", "hostgroup", "disk")),
 }
+# The refusal of a rollback whose check for writers has lacked a daemon's report. A daemon has one second for each.
+NO_REPORT = "a daemon does not answer, so a host may be writing"
+# How long a command is repeated that needs an answer from each daemon. A failed daemon is back sooner.
+REPEAT_S = 90
 DISKS_MAX = 6
 NQN = "nqn.2026-11.io.lus"
 
@@ -170,6 +175,13 @@ class World:
 
     def must(self, verb: str, *words: object) -> Result:
         return self.run(verb, *words, must=True)
+
+    def repeat(self, attempt: Callable[[], Result], failure: str) -> Result:
+        """Repeats a command while it fails with the text `failure`, for up to REPEAT_S."""
+        deadline = time.monotonic() + REPEAT_S
+        while not (result := attempt()).ok and failure in result.output and time.monotonic() < deadline:
+            time.sleep(1)
+        return result
 
     def use_file(
         self, verb: str, *words: object, targets: dict[str, Target] | None = None, disks: Iterable[Disk] = (), confirms: bool = True, must: bool = False
