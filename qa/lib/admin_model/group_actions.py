@@ -6,7 +6,7 @@ from admin_model.choice import Choices, NotApplicable
 from admin_model.disk_actions import clone_object_size, journal_mark, record_removal, record_snapshot, register_clone
 from admin_model.model import GROUP_SCOPE, Disk, GroupSnapshot, State
 from admin_model.verify import listed_group_snapshots
-from admin_model.world import DATA_LOSS, DISKS_MAX, NO_REPORT, REALLY, World
+from admin_model.world import DATA_LOSS, DISKS_MAX, REALLY, World
 
 # Only guards against a hang. The leader cleans up a failed attempt after 20 s.
 SETTLE_S = 180
@@ -120,8 +120,7 @@ def roll_back_group(world: World, choices: Choices) -> None:
         if any(entry["rollback"] for entry in world.site.cluster.lus_json("lu", "group", "ls") if entry["group"] == world.group):
             served = [it.disk.name for it in snapshot.parts if world.run("lus lu reacquire", it.disk.name, REALLY).ok]
             qa.require(not served, f"{served} were served after an interrupted rollback")
-    result = world.repeat(lambda: world.run("lus lu group snap rollback", world.group, snapshot, REALLY), NO_REPORT)
-    qa.require(result.ok, f"the group's rollback was refused without a reason that the model knows: {result.output}")
+    world.must("lus lu group snap rollback", world.group, snapshot, REALLY)
     for part in snapshot.parts:
         part.disk.replace(part.data)
 

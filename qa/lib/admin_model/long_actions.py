@@ -79,7 +79,7 @@ def _run(world: World, choices: Choices, operation: Operation, must: bool) -> bo
         if owner:
             _stop_copy(world, operation.disk, owner)
         return True
-    if mode in ("interrupt", "kill early") or (must and (world.is_disturbed or NO_REPORT in result.output)):
+    if mode in ("interrupt", "kill early") or (must and world.is_disturbed):
         _complete(world, operation)
         return True
     qa.require(not must, f"{operation} failed without a reason that the model knows: {result.output}")

@@ -65,7 +65,8 @@ def map_namespace(world: World, choices: Choices) -> None:
 def unmap_namespace(world: World, choices: Choices) -> None:
     scopes = _subsystem(world).scopes()
     scope = choices.one("scope", [scope for scope, mapping in scopes.items() if mapping])
-    disk = world.disk(choices, lambda it: it.key in scopes[scope] and world.is_idle(it))
+    # A restore of the map can give mappings to a trashed disk, whose unmap is refused.
+    disk = world.disk(choices, lambda it: it.key in scopes[scope] and it.state is not State.TRASHED and world.is_idle(it))
     qa.require(not world.run("lus lun map", world.main_target, disk.name).ok, f"{disk.name} is mapped by both protocols")
     world.must("lus lun unmap", world.subsystem, disk.name, *_scope_options(scope))
     del scopes[scope][disk.key]

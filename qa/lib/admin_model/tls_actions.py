@@ -27,7 +27,7 @@ def _expect(host: NvmeHost, what: str, key: str, is_admitted: bool) -> None:
 
 
 def drop_old_tls_keys(world: World, subsystem: str, host: str) -> None:
-    result = world.repeat(lambda: world.run("lus host tls drop-old", subsystem, host, REALLY, must=not world.is_disturbed), NOT_DISCONNECTED)
+    result = world.repeat(lambda: world.run("lus host tls drop-old", subsystem, host, REALLY), NOT_DISCONNECTED)
     qa.require(result.ok, f"lus host tls drop-old has failed: {result.output}")
 
 

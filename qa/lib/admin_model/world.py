@@ -25,7 +25,7 @@ REMEMBERING = {
     *(f"lus {it}" for it in ("apply", "import", "target create", "host add", "host rename", "host group add", "lun map", "lu add", "lu restore")),
     *(f"PUT {route}" for route in ("target", "targetauth", "targetlun", "client", "clientlun", "hostgroup", "disk")),
 }
-# The refusal of a rollback whose check for writers has lacked a daemon's report. A daemon has one second for each.
+# The refusal of a rollback whose check for writers has lacked a daemon's reports.
 NO_REPORT = "a daemon does not answer, so a host may be writing"
 # How long a command is repeated that needs an answer from each daemon. A failed daemon is back sooner.
 REPEAT_S = 90
@@ -177,9 +177,9 @@ class World:
         return self.run(verb, *words, must=True)
 
     def repeat(self, attempt: Callable[[], Result], failure: str) -> Result:
-        """Repeats a command while it fails with the text `failure`, for up to REPEAT_S."""
+        """While daemons may be failing, repeats a command that fails with the text `failure`, for up to REPEAT_S."""
         deadline = time.monotonic() + REPEAT_S
-        while not (result := attempt()).ok and failure in result.output and time.monotonic() < deadline:
+        while not (result := attempt()).ok and self.is_disturbed and failure in result.output and time.monotonic() < deadline:
             time.sleep(1)
         return result
 
