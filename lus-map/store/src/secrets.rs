@@ -341,6 +341,8 @@ impl<F: Fn(Secrets) + Send> Follower<F> {
     fn on_watch_error(&mut self, error: &Error) {
         tracing::warn!(%error, "the watch on the CHAP secrets failed; re-establishing it");
         self.watch = None;
+        // The object may have been lost and created again, so that its version has other secrets.
+        self.version = 0;
     }
 
     /// Re-establishes the watch if necessary, then applies the secrets if they have changed.

@@ -194,8 +194,8 @@ async fn with_session(global: &Global, mut given: Option<&mut Command>) -> Resul
     }
     if let Some(failure) = session.unconfirmed_failure() {
         // The restore of a lost map precedes the start of the daemons that it lists, and no daemon serves a disabled map.
-        let is_recovery =
-            was_lost || (!global.require_ack && session.map().await.is_ok_and(|map| !map.meta().is_enabled()));
+        let is_recovery = was_lost
+            || (!global.require_ack && session.map().await.is_ok_and(|map| !map.meta().is_enabled()));
         reply = match has_ended && !is_recovery {
             true => with_failure(reply, failure),
             false => {

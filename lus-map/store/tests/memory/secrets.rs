@@ -108,6 +108,7 @@ async fn secret_watch_delivers_each_update() {
     memory.lose_notifies(false);
     memory.break_watches();
     tokio::time::sleep(Duration::from_secs(2)).await;
+    assert_eq!(applied.try_recv(), Ok(3), "the object may have been replaced by one of the same version");
     assert_eq!(set(&store, "c", "a-secret-of-c").await, 1, "watched again");
     assert_eq!(applied.try_recv(), Ok(4));
     drop(watch);

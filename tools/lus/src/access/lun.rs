@@ -155,7 +155,9 @@ impl LunCommand {
         }
         if let Self::Unmap(Mapping { lu, .. }) = self
             && let Some(map) = session.map_if_any().await?
-            && map.lu_named(lu).is_some_and(|it| it.trashed.is_some())
+            && map
+                .lu_named(lu)
+                .is_some_and(|it| it.trashed.is_some() && map.all_luns().all(|other| other.lu != it.id))
         {
             let restore = lus_map::command!("lus lu restore {} --unmapped", lu);
             let why = format!(

@@ -131,14 +131,14 @@ impl From<SecretsError> for Failure {
     }
 }
 
-/// Converts a rejected map change into a command failure, and appends the remedy, such as the flag that overrides the
-/// check.
 impl From<lus_map::InvalidName> for Failure {
     fn from(error: lus_map::InvalidName) -> Self {
         Self::invalid(error.to_string())
     }
 }
 
+/// Converts a rejected map change into a command failure, and appends the remedy, such as the flag that overrides the
+/// check.
 impl From<Refusal> for Failure {
     fn from(refusal: Refusal) -> Self {
         let hint = match &refusal {
