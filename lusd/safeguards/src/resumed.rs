@@ -31,7 +31,7 @@ const BUSY_POLL: Duration = Duration::from_secs(1);
 /// The report of a stop follows the end of the watch within this time.
 const REPORT_DELAY: Duration = Duration::from_secs(5);
 
-/// How far the other sites are.
+/// The progress of the other sites.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Progress {
     /// All have the newest mirror snapshot.
@@ -52,7 +52,7 @@ struct Note {
     replayers: BTreeSet<String>,
 }
 
-/// What an observation shows about the transfers so far.
+/// The verdict of one observation on the transfers so far.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Verdict {
     Whole,
@@ -161,7 +161,7 @@ impl<'a> ReplayerWatch<'a> {
             }
             () => Progress::Busy,
         };
-        // These come last, so that they include whoever has made the progress.
+        // The watchers are read last, so that they include whoever has made the progress.
         let attached = BTreeSet::from_iter(pool.mirror_watchers(id).await?);
         let is_present = !attached.is_empty() || self.watchers.1.elapsed() <= REPORT_DELAY;
         let old =
