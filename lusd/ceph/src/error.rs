@@ -38,6 +38,9 @@ pub enum Error {
     /// A call was not made, because it would take space in a full pool.
     #[error("pool '{0}' is full; add OSDs, raise its quota or remove data")]
     PoolFull(String),
+    /// An erase cannot end while these snapshots exist.
+    #[error("these snapshots were taken during an erase, so they are half erased; remove them first: {}", .0.join(", "))]
+    HalfErased(Vec<String>),
     /// A monitor command failed.
     #[error("mon command {command}: {status} {errno}")]
     MonCommand {
@@ -101,7 +104,7 @@ impl Error {
             Error::Os { errno, .. } | Error::MonCommand { errno, .. } => *errno,
             Error::UnknownArgument(_) | Error::InvalidArgument { .. } => Errno::EINVAL,
             Error::FileTooLarge { .. } => Errno::from_raw(libc::EFBIG),
-            Error::UnsafeOption { .. } => Errno::EPERM,
+            Error::UnsafeOption { .. } | Error::HalfErased(_) => Errno::EPERM,
             Error::Malformed { .. } | Error::UnreadableKey { .. } => Errno::EIO,
             Error::Unstable { .. } => Errno::EAGAIN,
             Error::Shutdown { .. } => Errno::ECANCELED,

@@ -37,8 +37,8 @@ impl MediumErrorMonitor {
             let half_erased = is_half_erased(unit);
             let seen = before.remove(id).unwrap_or_default();
             if half_erased {
-                let why =
-                    "an erasure started by a host was interrupted; repeat it with sg_sanitize or sg_format";
+                let why = "an erasure started by a host was interrupted; remove any snapshot that rbd has taken since it began, \
+                           and repeat it with sg_sanitize or sg_format";
                 health_checks.raise(Code::LuErrors, HealthSubject::Lu(*id), why);
             } else if seen.half_erased {
                 // The LU is no longer partly erased. Ignore medium errors since the last scan: the interrupted erase

@@ -320,7 +320,12 @@ impl Backend for RbdBackend {
             return Box::pin(std::future::ready(Err(Errno::ENOSPC)));
         }
         let image = self.open.image.clone();
-        Box::pin(async move { image.set_mark(Mark::Erase, marker).await.map_err(|error| error.errno()) })
+        Box::pin(async move {
+            image.set_mark(Mark::Erase, marker).await.map_err(|error| {
+                tracing::warn!(image = image.name(), %error, "cannot begin or end an erase");
+                error.errno()
+            })
+        })
     }
 }
 

@@ -19,10 +19,6 @@ pub enum OwnerNote {
     RepairingMap,
     /// The ID of the last mirror snapshot that an owner has removed.
     RemovedSnapshot,
-    /// The snapshot sequence when the unfinished erase began.
-    ErasingSince,
-    /// The IDs of the snapshots that were taken during an erase, while no owner could refuse them.
-    HalfErased,
     /// How far an owner has checked the beginning of snapshot-based mirroring: see [`FirstCopy`](crate::FirstCopy).
     FirstCopy,
     /// The rbd-mirror daemons that may have left a transfer unfinished.
@@ -31,15 +27,13 @@ pub enum OwnerNote {
     FlattenRequester,
 }
 
-const KEYS: [(OwnerNote, &str); 11] = [
+const KEYS: [(OwnerNote, &str); 9] = [
     (OwnerNote::ServedAs, "lus_served_as"),
     (OwnerNote::Reservations, "lus_reservations"),
     (OwnerNote::Asked, "lus_asked"),
     (OwnerNote::UnwatchedClone, "lus_unwatched_clone"),
     (OwnerNote::RepairingMap, "lus_repairing_map"),
     (OwnerNote::RemovedSnapshot, "lus_removed_snapshot"),
-    (OwnerNote::ErasingSince, "lus_erasing_since"),
-    (OwnerNote::HalfErased, "lus_half_erased"),
     (OwnerNote::FirstCopy, "lus_first_copy"),
     (OwnerNote::Replayers, "lus_replayers"),
     (OwnerNote::FlattenRequester, "lus_request_flatten"),

@@ -4,10 +4,10 @@
 //! mark has a second key, which names the image on which it was set. The mark's own value cannot do that, because earlier
 //! releases interpret all of it. They set only the mark, so the second key can be missing or out of date.
 //!
-//! A snapshot does not keep the mark, and `rbd` can take one while no owner refuses that. Owner notes therefore record which
-//! snapshots have half erased data.
+//! A snapshot does not keep the mark, and `rbd` can take one while no owner refuses that. The mark of an erase therefore
+//! stays until such snapshots are removed, so that every rollback, clone, copy and mirror of their data has it too.
 
-use crate::{Image, OwnerNote, Pool, Result};
+use crate::{Error, Image, Pool, Result, SnapshotEntry, SnapshotKind};
 
 /// A change that leaves a mix of old and new data if it is interrupted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -21,6 +21,8 @@ pub enum Mark {
 impl Mark {
     /// Every mark.
     pub const ALL: [Self; 2] = [Self::Erase, Self::Rollback];
+    /// The metadata key with the snapshots that precede an unfinished erase.
+    const ERASE_START_KEY: &str = "lus_erasing_since";
 
     /// The metadata key of the mark.
     pub const fn key(self) -> &'static str {
@@ -37,68 +39,115 @@ impl Mark {
             Self::Rollback => "lus_rollback_image",
         }
     }
+
+    /// The metadata keys that accompany the mark.
+    pub fn other_keys(self) -> impl Iterator<Item = &'static str> {
+        [self.image_key()].into_iter().chain((self == Self::Erase).then_some(Self::ERASE_START_KEY))
+    }
 }
 
 impl Image {
     /// Sets a mark, or removes it if `value` is `None`.
     ///
     /// # Errors
-    /// Any librbd error.
+    /// [`Error::HalfErased`] for [`Mark::Erase`]; any librbd error.
     pub async fn set_mark(&self, mark: Mark, value: Option<&str>) -> Result<()> {
         let (pool, id) = (self.header_pool()?, self.id());
-        let since = if mark == Mark::Erase { pool.erasing_since(id).await? } else { None };
+        let mut lacks_start = false;
+        if mark == Mark::Erase {
+            pool.require_no_half_erased_snapshots(id).await?;
+            lacks_start = value.is_some() && pool.erase_start(id).await?.is_none();
+        }
+        if lacks_start {
+            // The key may be left over from an earlier erase, or from a parent.
+            self.set_metadata(Mark::ERASE_START_KEY, None).await?;
+        }
         if value.is_some() {
             self.set_metadata(mark.image_key(), Some(id)).await?;
-        } else if since.is_some() {
-            let ids = Vec::from_iter(pool.half_erased_snapshots(id).await?.iter().map(u64::to_string));
-            if !ids.is_empty() {
-                pool.set_owner_note(id, OwnerNote::HalfErased, &ids.join(" ")).await?;
-            }
         }
         self.set_metadata(mark.key(), value).await?;
-        if mark == Mark::Erase && value.is_some() && since.is_none() {
+        if lacks_start {
             // A snapshot that the owner has already allowed precedes the erase.
             if let Some(end) = self.end_of_hold() {
                 end.await;
             }
-            let sequence = pool.snapshot_sequence(id).await?;
-            pool.set_owner_note(id, OwnerNote::ErasingSince, &sequence.to_string()).await?;
-        }
-        if let (None, Some(since)) = (value, since) {
-            // The note means nothing without the mark.
-            drop(pool.remove_owner_note(id, OwnerNote::ErasingSince, &since.to_string()).await);
+            let start = EraseStart::text(id, &pool.snapshot_entries(id).await?);
+            self.set_metadata(Mark::ERASE_START_KEY, Some(&start)).await?;
         }
         if value.is_none() {
-            // The change is complete even if this fails, because the key means nothing without the mark.
-            drop(self.set_metadata(mark.image_key(), None).await);
+            // The change is complete even if this fails, because these keys mean nothing without the mark.
+            for key in mark.other_keys() {
+                drop(self.set_metadata(key, None).await);
+            }
         }
         Ok(())
     }
 }
 
-impl Pool {
-    /// Returns the snapshot sequence at the beginning of an image's unfinished erase, if that is known.
-    async fn erasing_since(&self, image_id: &str) -> Result<Option<u64>> {
-        let keys = [Mark::Erase.key()];
-        let (header, notes) =
-            tokio::try_join!(self.image_header(image_id, &keys), self.owner_notes(image_id))?;
-        let since = notes.get(OwnerNote::ErasingSince).and_then(|text| text.parse().ok());
-        Ok(since.filter(|_| header.metadata.contains_key(keys[0])))
+/// The value of [`Mark::ERASE_START_KEY`]. Its lines are the image's ID, the newest snapshot's ID, and the snapshots' names.
+struct EraseStart(String);
+
+impl EraseStart {
+    fn text(image_id: &str, entries: &[SnapshotEntry]) -> String {
+        let newest = entries.iter().map(|entry| entry.id).max().unwrap_or(0);
+        let names = Vec::from_iter(entries.iter().map(|entry| entry.name.as_str()));
+        format!("{image_id}\n{newest}\n{}", names.join("\n"))
     }
 
-    /// Returns the IDs of an image's snapshots that were taken during an erase.
+    /// Whether a snapshot of the image `image_id` is older than the erase. Snapshots get new IDs in a mirror or a migration.
+    fn follows(&self, image_id: &str, entry: &SnapshotEntry) -> bool {
+        let mut lines = self.0.lines();
+        match (lines.next() == Some(image_id), lines.next().and_then(|id| id.parse().ok())) {
+            (true, Some(newest)) => entry.id <= newest,
+            _ => lines.any(|name| name == entry.name),
+        }
+    }
+}
+
+impl Pool {
+    /// Returns the beginning of an image's unfinished erase, if that is known.
+    async fn erase_start(&self, image_id: &str) -> Result<Option<EraseStart>> {
+        let mut found =
+            self.image_header(image_id, &[Mark::Erase.key(), Mark::ERASE_START_KEY]).await?.metadata;
+        let start = found.remove(Mark::ERASE_START_KEY).map(EraseStart);
+        Ok(start.filter(|_| found.contains_key(Mark::Erase.key())))
+    }
+
+    /// Returns the snapshots that were taken during an image's unfinished erase.
     ///
     /// # Errors
     /// ENOENT for a missing image.
-    pub async fn half_erased_snapshots(&self, image_id: &str) -> Result<Vec<u64>> {
-        // The end of an erase lists its snapshots before it removes the mark, so the list must be read last.
-        let (since, notes) = (self.erasing_since(image_id).await?, self.owner_notes(image_id).await?);
-        let listed = notes.get(OwnerNote::HalfErased).unwrap_or_default();
-        if since.is_none() && listed.is_empty() {
-            return Ok(Vec::new());
+    pub async fn half_erased_snapshots(&self, image_id: &str) -> Result<Vec<SnapshotEntry>> {
+        let Some(start) = self.erase_start(image_id).await? else { return Ok(Vec::new()) };
+        let mut entries = self.snapshot_entries(image_id).await?;
+        entries.retain(|entry| !start.follows(image_id, entry));
+        Ok(entries)
+    }
+
+    /// Checks that the mark of an erase may go. A mirror snapshot stores the mark, and the clones of a removed one have it.
+    ///
+    /// # Errors
+    /// [`Error::HalfErased`]; ENOENT for a missing image.
+    pub async fn require_no_half_erased_snapshots(&self, image_id: &str) -> Result<()> {
+        let mut entries = self.half_erased_snapshots(image_id).await?;
+        entries.retain(|entry| !matches!(entry.kind, SnapshotKind::Mirror | SnapshotKind::Trashed));
+        match entries.is_empty() {
+            true => Ok(()),
+            false => Err(Error::HalfErased(entries.into_iter().map(|entry| entry.name).collect())),
         }
-        let is_listed = |id: u64| listed.split(' ').any(|word| word.parse() == Ok(id));
-        let ids = self.snapshot_entries(image_id).await?.into_iter().map(|entry| entry.id);
-        Ok(ids.filter(|id| since.is_some_and(|since| *id > since) || is_listed(*id)).collect())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn snapshots_are_told_apart_by_id_in_the_erased_image_and_by_name_in_its_copies() {
+        let entry = |id, name: &str| SnapshotEntry { id, name: name.to_owned(), ..SnapshotEntry::default() };
+        let start = EraseStart(EraseStart::text("a1", &[entry(4, "nightly"), entry(7, "weekly")]));
+        assert!(start.follows("a1", &entry(7, "renamed")) && !start.follows("a1", &entry(8, "nightly")));
+        assert!(start.follows("b2", &entry(9, "weekly")) && !start.follows("b2", &entry(1, "7")));
+        assert!(!EraseStart(EraseStart::text("a1", &[])).follows("a1", &entry(1, "first")));
     }
 }

@@ -19,8 +19,10 @@ fn names_another_image(header: &ImageHeader, mark: Mark, image_id: &str) -> bool
 
 /// Removes a mark from an image that nobody has open. Repeating it finishes an interrupted removal.
 pub(super) async fn remove(pool: &Pool, image_id: &str, mark: Mark) -> Result<()> {
-    pool.set_image_metadata(image_id, mark.key(), None).await?;
-    Ok(pool.set_image_metadata(image_id, mark.image_key(), None).await?)
+    for key in [mark.key()].into_iter().chain(mark.other_keys()) {
+        pool.set_image_metadata(image_id, key, None).await?;
+    }
+    Ok(())
 }
 
 /// Removes the marks that a migration's new image has from its parent. They remain if a command is killed right after it
@@ -44,7 +46,7 @@ pub(super) async fn check_not_copied(pool: &Pool, spec: &ImageSpec, image_id: &s
     let mut next = header.head_parent().cloned();
     while let Some(link) = next {
         let parents = pool.cluster().pool_by_id(link.pool_id, Some(&link.namespace)).await?;
-        if parents.half_erased_snapshots(&link.image_id).await?.contains(&link.snapshot_id) {
+        if parents.half_erased_snapshots(&link.image_id).await?.iter().any(|it| it.id == link.snapshot_id) {
             return Err(half_erased(&format!("a snapshot from which {spec} is cloned")));
         }
         next = parents.image_header(&link.image_id, &[]).await?.head_parent().cloned();
@@ -102,12 +104,7 @@ pub(super) async fn check_not_erasing(disk: &Disk) -> Result<()> {
 /// # Errors
 /// EPERM.
 pub(super) async fn check_not_half_erased(disk: &Disk, name: &str) -> Result<()> {
-    let ids = disk.pool.half_erased_snapshots(&disk.image_id).await?;
-    if ids.is_empty() {
-        return Ok(());
-    }
-    let entries = disk.pool.snapshot_entries(&disk.image_id).await?;
-    match entries.iter().any(|entry| entry.is_named(name) && ids.contains(&entry.id)) {
+    match disk.pool.half_erased_snapshots(&disk.image_id).await?.iter().any(|entry| entry.is_named(name)) {
         true => Err(half_erased(&format!("snapshot {}@{name}", disk.spec))),
         false => Ok(()),
     }

@@ -223,10 +223,10 @@ async fn roll_back_all(disks: &[Disk], snapshot: &str) -> Result<()> {
     Ok(())
 }
 
-/// Looks up a snapshot, and checks that it is not half erased, and that its size is a whole number of the LU's blocks.
+/// Looks up a snapshot, and checks that the disk has no half erased one, and that its size is a whole number of the LU's blocks.
 async fn find_snapshot(disk: &Disk, snapshot: &str) -> Result<ImageSnapshot> {
     let found = disk.snapshot(snapshot).await?;
-    super::marks::check_not_half_erased(disk, snapshot).await?;
+    disk.pool.require_no_half_erased_snapshots(&disk.image_id).await?;
     Size(found.size)
         .in_blocks(disk.lu.block_size)
         .map_err(|why| Failure::invalid(format!("snapshot {}@{snapshot}: {why}", disk.lu.name())))?;
