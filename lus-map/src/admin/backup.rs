@@ -85,6 +85,41 @@ pub struct Backup {
     subjects: Option<Vec<Subject>>,
     mirror_ids: MirrorIds,
     remembered: Remembered,
+    removed_pools: Option<RemovedPools>,
+}
+
+/// How many pools a cluster has ever removed. A removed pool takes its [notes](crate::begun_luns) with it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RemovedPools {
+    /// The number of removed pools.
+    pub count: u64,
+    /// The ID that the map's pool has at that time.
+    pub map_pool: i64,
+}
+
+impl RemovedPools {
+    /// The number of pools that were removed since `earlier`, besides the map's pool of that time. Without `earlier`, all count.
+    pub fn since(self, earlier: Option<Self>) -> u64 {
+        let known = earlier.map_or(0, |it| it.count.saturating_add(u64::from(it.map_pool != self.map_pool)));
+        self.count.saturating_sub(known)
+    }
+}
+
+/// Has its own checksum, like [`MirrorContent`].
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
+struct RemovedPoolsContent {
+    #[serde(flatten)]
+    pools: RemovedPools,
+    checksum: String,
+}
+
+impl RemovedPoolsContent {
+    fn new(pools: RemovedPools) -> Self {
+        Self {
+            pools,
+            checksum: Checksum::default().number(pools.count).part(&pools.map_pool.to_le_bytes()).hex(),
+        }
+    }
 }
 
 /// The global mirror IDs of the mirrored images, by LU ID.
@@ -173,6 +208,8 @@ struct MapContent {
     subjects: Option<SubjectsContent>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     remembered: Option<RememberedContent>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    removed_pools: Option<RemovedPoolsContent>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -284,7 +321,14 @@ fn bytes_of(text: &str) -> Result<Vec<u8>, BackupError> {
 impl Backup {
     /// Creates a backup of `map`. `secrets` is the number of targets and hosts that have CHAP secrets.
     pub fn new(map: LusMap, secrets: usize) -> Self {
-        Self { map, secrets, subjects: None, mirror_ids: MirrorIds::new(), remembered: Remembered::default() }
+        Self {
+            map,
+            secrets,
+            subjects: None,
+            mirror_ids: MirrorIds::new(),
+            remembered: Remembered::default(),
+            removed_pools: None,
+        }
     }
 
     /// Creates a backup of `map` that names the subjects of `secrets`, for a restore without the secrets file.
@@ -320,6 +364,17 @@ impl Backup {
         &self.remembered
     }
 
+    /// Adds the number of pools that the cluster has removed so far.
+    #[must_use]
+    pub fn with_removed_pools(self, pools: RemovedPools) -> Self {
+        Self { removed_pools: Some(pools), ..self }
+    }
+
+    /// The pools that were removed before the backup. Backups from before version 1.0.0-rc.2 do not say.
+    pub fn removed_pools(&self) -> Option<RemovedPools> {
+        self.removed_pools
+    }
+
     /// The saved map.
     pub fn map(&self) -> &LusMap {
         &self.map
@@ -342,6 +397,7 @@ impl Backup {
             mirror: MirrorContent::new(&self.mirror_ids),
             subjects: self.subjects().map(SubjectsContent::new),
             remembered: RememberedContent::new(&self.remembered),
+            removed_pools: self.removed_pools.map(RemovedPoolsContent::new),
         }
     }
 
@@ -360,7 +416,9 @@ impl Backup {
         let file: File<MapContent> = read(bytes, MAP_FORMAT)?;
         let content = file.content;
         let mirror_ids = content.mirror.as_ref().map(|it| it.ids.clone()).unwrap_or_default();
+        let removed_pools = content.removed_pools.as_ref().map(|it| it.pools);
         if content.checksum(file.version) != file.checksum
+            || content.removed_pools != removed_pools.map(RemovedPoolsContent::new)
             || content.mirror != MirrorContent::new(&mirror_ids)
         {
             return Err(BackupError::Checksum);
@@ -378,6 +436,7 @@ impl Backup {
             subjects,
             mirror_ids,
             remembered,
+            removed_pools,
         })
     }
 

@@ -1,6 +1,6 @@
 //! Tests of map backup and restore.
 
-use lus_map::backup::{Backup, BackupError, RestoreDestination};
+use lus_map::backup::{Backup, BackupError, RemovedPools, RestoreDestination};
 use lus_map::change::daemon::{self, Register};
 use lus_map::change::lu::{AddLu, FoundImage};
 use lus_map::change::lun::MapLun;
@@ -203,4 +203,19 @@ proptest! {
             prop_assert_eq!(read, backup);
         }
     }
+}
+
+#[test]
+fn backup_tells_which_pools_were_removed_before_it_and_does_not_count_its_own() {
+    let pools = |count, map_pool| RemovedPools { count, map_pool };
+    let old = Backup::new(LusMap::create(&change::create(LOCAL_FSID, &origin(0))).unwrap(), 0);
+    let text = old.clone().with_removed_pools(pools(3, 2)).to_text();
+    let earlier = Backup::from_bytes(text.as_bytes()).unwrap().removed_pools();
+    assert_eq!(
+        [pools(3, 2), pools(4, 2), pools(4, 9), pools(5, 9)].map(|now| now.since(earlier)),
+        [0, 1, 0, 1]
+    );
+    assert_eq!(pools(3, 2).since(Backup::from_bytes(old.to_text().as_bytes()).unwrap().removed_pools()), 3);
+    let edited = text.replace("\"count\": 3", "\"count\": 4");
+    assert_eq!(Backup::from_bytes(edited.as_bytes()), Err(BackupError::Checksum));
 }

@@ -3,10 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use lus_map::backup::{Backup, RemovedPools};
 use lus_map::begun_luns::BeginNote;
-use lus_map::ended_luns::EndNote;
 use lus_map::{Backend, ImageSpec, LunMapping, LusMap};
 use lusd_ceph::{Cluster, Errno, Pool, WriteOp};
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+use serde_json::json;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
@@ -14,13 +17,10 @@ use super::caps::PoolNames;
 use super::ended_luns;
 use super::session::Session;
 use crate::cli::error::{Failure, Result};
+use crate::cli::output::count;
 
 /// How long a command waits for one pool.
 const TIMEOUT: Duration = Duration::from_secs(20);
-/// How long a command waits for the pools that only get the list of pools.
-const LIST_TIMEOUT: Duration = Duration::from_secs(1);
-/// The prefix of the key that says when a pool last had disks. The pool's ID follows.
-const POOL_PREFIX: &str = "pool/";
 
 type Notes = BTreeMap<String, BeginNote>;
 
@@ -51,9 +51,6 @@ pub(crate) async fn write(session: &Session, map: &LusMap, mappings: Vec<&LunMap
             return Err(Failure::new(failure.errno, why));
         }
     }
-    if !pools.is_empty() {
-        list_pools(session, map, pools_of(map)).await;
-    }
     Ok(())
 }
 
@@ -80,74 +77,50 @@ async fn write_in(session: &Session, pool_id: Option<u64>, name: &str, notes: &N
     }
 }
 
-/// The names of the pools of the disks, by ID.
-fn pools_of(map: &LusMap) -> BTreeMap<u64, &str> {
-    BTreeMap::from_iter(map.lus().filter_map(|lu| match &lu.backend {
-        Backend::Rbd { image, .. } => Some((lu.pool_id?, image.pool())),
-        Backend::Ram { .. } | Backend::Null { .. } => None,
-    }))
-}
-
-/// Lists the pools of both maps in each of them, if they differ. A restore then notices a pool that was removed with its notes.
-pub(crate) async fn note_changed_pools(session: &Session, before: &LusMap, after: &LusMap) {
-    let (mut pools, new) = (pools_of(before), pools_of(after));
-    if after.meta().is_enabled() && !pools.keys().eq(new.keys()) {
-        pools.extend(new);
-        list_pools(session, after, pools).await;
+/// Counts the pools that the cluster has ever removed. A pool's ID is never reused.
+///
+/// # Errors
+/// The monitors do not send the OSD map.
+pub(crate) async fn removed_pools(session: &Session) -> Result<RemovedPools> {
+    #[derive(Deserialize)]
+    struct OsdMap {
+        pool_max: u64,
+        pools: Vec<IgnoredAny>,
     }
-}
-
-/// Tells each of `pools` about the others. A pool that fails gets the list with the next mapping.
-async fn list_pools(session: &Session, map: &LusMap, pools: BTreeMap<u64, &str>) {
-    if pools.len() < 2 {
-        return;
-    }
-    let entry = |(id, name)| (format!("{POOL_PREFIX}{id}"), format!("{}\n{name}", EndNote::of(map)));
-    let (list, mut tasks) = (Vec::from_iter(pools.iter().map(entry)), JoinSet::new());
-    for id in pools.into_keys() {
-        let (cluster, object) = (session.cluster.clone(), BeginNote::object(session.lus_pool()));
-        let write = WriteOp::new().create(false).omap_set(list.clone());
-        tasks.spawn(async move {
-            Ok::<_, Failure>(open(&cluster, Some(id), "").await?.write(&object, write).await?)
-        });
-    }
-    let _ = timeout(LIST_TIMEOUT, tasks.join_all()).await;
+    let command = json!({"prefix": "osd dump", "format": "json"}).to_string();
+    let (reply, _) = session.cluster.mon_command(command).await?;
+    let map: OsdMap = serde_json::from_slice(&reply)
+        .map_err(|error| Failure::new(Errno::EIO, format!("osd dump: {error}")))?;
+    let map_pool = session.cluster.pool(session.lus_pool(), None).await?.id();
+    Ok(RemovedPools { count: map.pool_max.saturating_sub(map.pools.len() as u64), map_pool })
 }
 
 /// Reads the notes that may be newer than `backup`. Also names each pool whose notes are missing, with the reason.
 ///
 /// # Errors
 /// The monitors do not list the pools.
-pub(crate) async fn read(session: &Session, backup: &LusMap) -> Result<(Vec<BeginNote>, BTreeSet<String>)> {
+pub(crate) async fn read(session: &Session, backup: &Backup) -> Result<(Vec<BeginNote>, BTreeSet<String>)> {
     let (pools, mut tasks) = (PoolNames::read(session).await?, JoinSet::new());
     for id in pools.ids().filter(|id| pools.name(*id) != Some(session.lus_pool())) {
         let (cluster, object) = (session.cluster.clone(), BeginNote::object(session.lus_pool()));
         let read = async move { Ok(cluster.pool_by_id(id, None).await?.snapshot(&object, "").await?.omap) };
         tasks.spawn(async move { (id, in_time(read).await) });
     }
-    let as_removed = |name: &str| format!("{name} (it was removed)");
-    let removed = |key: &str, raw: &[u8]| {
-        let id = key.strip_prefix(POOL_PREFIX)?.parse().ok()?;
-        let (since, name) = str::from_utf8(raw).ok()?.split_once('\n')?;
-        let is_missed =
-            pools.name(id).is_none() && EndNote::parse(since.as_bytes())?.may_be_newer_than(backup);
-        is_missed.then(|| as_removed(name))
-    };
-    let is_gone = |id: &u64| i64::try_from(*id).is_ok_and(|id| pools.name(id).is_none());
-    let gone = pools_of(backup).into_iter().filter(|(id, _)| is_gone(id)).map(|(_, name)| as_removed(name));
-    let (mut notes, mut unread) = (Vec::new(), BTreeSet::from_iter(gone));
+    let (mut notes, mut unread) = (Vec::new(), BTreeSet::new());
     for (id, found) in tasks.join_all().await {
         match found {
-            Ok(found) => {
-                notes.extend(found.values().filter_map(|raw| BeginNote::parse(raw)));
-                unread.extend(found.iter().filter_map(|(key, raw)| removed(key, raw)));
-            }
+            Ok(found) => notes.extend(found.values().filter_map(|raw| BeginNote::parse(raw))),
             Err(failure) if failure.errno == Errno::ENOENT => {}
             Err(failure) => {
                 unread.insert(format!("{} ({})", pools.name(id).unwrap_or_default(), failure.message));
             }
         }
     }
-    notes.retain(|note| note.since.may_be_newer_than(backup));
+    // Nothing shows whether a removed pool has had disks, so each one counts.
+    let removed = removed_pools(session).await?.since(backup.removed_pools());
+    unread.extend(
+        (removed > 0).then(|| format!("{} that the cluster has removed", count(removed as usize, "pool"))),
+    );
+    notes.retain(|note| note.since.may_be_newer_than(backup.map()));
     Ok((notes, unread))
 }

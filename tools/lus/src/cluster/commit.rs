@@ -138,9 +138,6 @@ impl Attempt<'_> {
         let luns = NoteChanges::between(self.before, &after);
         self.note_ended_luns(&after, &luns.ended, unnoted).await?;
         begun_luns::write(self.session, &after, luns.begun_or_moved()).await?;
-        if self.increment.changes.iter().any(|change| matches!(change.key, Key::Lu(_))) {
-            begun_luns::note_changed_pools(self.session, self.before, &after).await;
-        }
         let Commit::Committed(done) = store.commit(self.before, &self.increment).await? else {
             return Ok(None);
         };

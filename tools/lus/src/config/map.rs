@@ -161,6 +161,7 @@ impl BackupArgs {
             None => Backup::new(map.clone(), 0),
         };
         let backup = backup.with_mirror_ids(mirror_ids::collect(session, &map).await?);
+        let backup = backup.with_removed_pools(begun_luns::removed_pools(session).await?);
         let remembered = session.remembered().await.inspect_err(|failure| {
             print_stderr(format_args!("the backup lacks the remembered restrictions: {}", failure.message));
         });
@@ -245,7 +246,7 @@ impl RestoreArgs {
         let has_gap = map.meta().lost_before > backup.map().meta().created;
         let (map, mut kept) = if has_gap && map.meta().is_enabled() {
             let current = there.map.filter(|_| backup.is_continued_by(&there));
-            withheld::withhold(session, map, backup.map(), current, &mut risks).await?
+            withheld::withhold(session, map, &backup, current, &mut risks).await?
         } else {
             (map, Vec::new())
         };

@@ -8,7 +8,7 @@ use lus_map::{Backend, Change, LuId, LuName, LusMap, MAP_OBJECT, Origin, Refusal
 use lusd_ceph::WriteOp;
 use uuid::Uuid;
 
-use crate::support::{CommandOutput, Fixture, IMAGES, rbd, unique};
+use crate::support::{CommandOutput, Fixture, IMAGES, OTHER_POOLS, rbd, unique};
 
 const TARGET: &str = "iqn.2026-11.io.lus:kept";
 
@@ -69,7 +69,7 @@ fn lost_map_is_detected_and_restored_from_a_backup() {
     let cut = dir.path().join("cut.json");
     std::fs::write(&cut, &text[..text.len() - 9]).unwrap();
     assert!(f.lus(&format!("map restore {}", cut.display())).failure(22).contains("is truncated"));
-    let output = f.lus(&format!("map restore {file}"));
+    let output = f.lus(&format!("map restore {file} {OTHER_POOLS}"));
     assert!(output.message().contains("2 logical units, 1 target"), "{output:?}");
     assert_eq!([f.lus("lu ls -f json").json(), f.lus(&format!("lun ls {TARGET} -f json")).json()], before);
     assert!(f.runtime.block_on(f.store().load()).unwrap().epoch().0 > 1_000_000);
@@ -92,7 +92,7 @@ fn map_lost_and_restored_twice_gets_a_higher_epoch_than_daemons_saw_after_the_fi
     f.lus(&format!("map backup {file}")).message();
     let restore = || {
         remove_object(&f, MAP_OBJECT);
-        f.lus(&format!("map restore {file}")).message();
+        f.lus(&format!("map restore {file} {OTHER_POOLS}")).message();
         f.runtime.block_on(f.store().load()).unwrap()
     };
     let lu = restore().lus().next().unwrap().id;

@@ -11,7 +11,7 @@ use serde_json::json;
 use tempfile::TempDir;
 use uuid::Uuid;
 
-use crate::support::{Fixture, IMAGES, rbd, unique};
+use crate::support::{Fixture, IMAGES, OTHER_POOLS, rbd, unique};
 
 const TARGET: &str = "iqn.2026-11.io.lus:lost";
 const HOST: &str = "iqn.2026-11.com.example:host";
@@ -215,7 +215,6 @@ fn restore_asks_if_the_notes_of_a_pool_are_removed_or_cannot_be_read() {
     site.f.mon(json!({"prefix": "osd pool create", "pool": pool, "pg_num": 1}));
     site.run(&format!("lu create {pool}/gone 4M"));
     site.run(&format!("lun map {TARGET} {pool}/gone"));
-    site.disk("stays");
     site.run(&format!("lu rm {pool}/gone {SURE}"));
     site.f.mon(json!({"prefix": "osd pool delete", "pool": pool, "pool2": pool, "yes_i_really_really_mean_it": true}));
     site.lose_map();
@@ -224,7 +223,7 @@ fn restore_asks_if_the_notes_of_a_pool_are_removed_or_cannot_be_read() {
     let unread = site.f.lus(&format!("{without_images} {restore}"));
     site.f.mon(json!({"prefix": "auth del", "entity": user}));
     assert!(unread.failure(1).contains("since the backup are unknown"), "{unread:?}");
-    assert!(site.f.lus(&restore).failure(1).contains(&format!("{pool} (it was removed)")));
+    assert!(site.f.lus(&restore).failure(1).contains("that the cluster has removed"));
     site.run(&format!("{restore} --confirm data-loss"));
 }
 
@@ -429,7 +428,11 @@ fn restore_compares_with_the_newest_copy_of_a_daemon_and_offers_it() {
     let refused = site.f.lus(&format!("map restore {}", site.path("nightly")));
     assert!([HOST, "lus.b still has"].iter().all(|it| refused.failure(1).contains(it)), "{refused:?}");
     site.run(&save);
-    assert!(!site.run(&format!("map restore {}", site.path("newest"))).contains("no map to compare"));
+    assert!(
+        !site
+            .run(&format!("map restore {} {OTHER_POOLS}", site.path("newest")))
+            .contains("no map to compare")
+    );
     assert!(!site.f.lus(&format!("host ls {TARGET}")).data().contains(HOST));
     assert!(site.f.runtime.block_on(copies.all()).unwrap().is_empty());
 }

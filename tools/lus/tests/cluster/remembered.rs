@@ -6,7 +6,7 @@ use lus_map::access::REMEMBERED_OBJECT;
 use serde_json::{Value, json};
 
 use crate::protections::run;
-use crate::support::{self, CommandOutput, Fixture, rbd};
+use crate::support::{self, CommandOutput, Fixture, OTHER_POOLS, rbd};
 use crate::widening::lose_map;
 
 const TARGET: &str = "iqn.2026-11.io.lus:t";
@@ -206,7 +206,7 @@ fn backup_has_the_remembered_restrictions_and_their_damage_stops_no_revocation()
     );
     lose_map(&f);
     rados(&f, "rm", &[]);
-    run(&f, &format!("map restore {file}"));
+    run(&f, &format!("map restore {file} {OTHER_POOLS}"));
     assert_eq!(f.lus("restriction ls -f json").json()[0]["allow"], json!(["10.0.0.0/8"]));
     assert!(run(&f, &format!("host add {host}")).contains("this keeps the address rule 10.0.0.0/8"));
     rados(&f, "put", &[&file]);

@@ -10,7 +10,7 @@ use lusd_ceph::WriteOp;
 use serde_json::json;
 
 use crate::protections::run;
-use crate::support::{Fixture, rbd};
+use crate::support::{Fixture, OTHER_POOLS, rbd};
 
 const YES: &str = "--yes-i-really-mean-it";
 const ENDS_TLS: &str = "ends the TLS requirement of host 'nqn.h' of target 'nqn.s'";
@@ -58,7 +58,7 @@ fn stored_keys_stand_in_for_a_lost_map() {
     assert!(refusal.contains(ENDS_TLS) && refusal.contains("admits host 'nqn.retired'"), "{refusal}");
     fs::write(&spec, "targets: [{name: nqn.s, hosts: [nqn.h]}]\n").unwrap();
     assert!(f.lus(&format!("apply -i {spec}")).failure(1).contains(ENDS_TLS));
-    assert!(run(&f, &format!("map restore {new}")).contains("revoke it again"));
+    assert!(run(&f, &format!("map restore {new} {OTHER_POOLS}")).contains("revoke it again"));
     assert!(
         run(&f, &format!("host rm nqn.s nqn.h {YES}; host add nqn.s nqn.h"))
             .contains("keeps the TLS requirement")
@@ -117,7 +117,7 @@ fn restore_after_the_loss_of_the_pool_needs_no_confirmation_although_a_daemon_ha
     let pool = f.runtime.block_on(f.cluster().pool(&f.map_pool, Some(SECRETS_NAMESPACE))).unwrap();
     f.runtime.block_on(pool.write(SECRETS_OBJECT, WriteOp::new().remove())).unwrap();
     f.runtime.block_on(SecretStore::open(&pool).read_or_create([1; 32])).unwrap();
-    assert!(!run(&f, &format!("map restore {file}")).contains("widens"));
+    assert!(!run(&f, &format!("map restore {file} {OTHER_POOLS}")).contains("widens"));
 }
 
 #[test]

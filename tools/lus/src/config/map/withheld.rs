@@ -3,6 +3,7 @@
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::time::Duration;
 
+use lus_map::backup::Backup;
 use lus_map::begun_luns::BeginNote;
 use lus_map::change::restore::{Withheld, map_command, with_group_members};
 use lus_map::ended_luns::EndNote;
@@ -27,7 +28,7 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 pub(super) async fn withhold(
     session: &Session,
     restored: LusMap,
-    backup: &LusMap,
+    backup: &Backup,
     current: Option<&LusMap>,
     risks: &mut Findings<'_>,
 ) -> Result<(LusMap, Vec<String>)> {
@@ -46,7 +47,8 @@ pub(super) async fn withhold(
     let reused = HashSet::<_>::from_iter(reused.map(LunMapping::key));
     let (mut ended, mut withheld) = (HashSet::new(), Vec::new());
     for lun in doubtful {
-        let is_newer = |raw: &Vec<u8>| EndNote::parse(raw).is_none_or(|note| note.may_be_newer_than(backup));
+        let is_newer =
+            |raw: &Vec<u8>| EndNote::parse(raw).is_none_or(|note| note.may_be_newer_than(backup.map()));
         let notes = images.get(&lun.lu);
         let note = notes.and_then(|notes| notes.as_ref().ok()?.get(&EndNote::key(lun)));
         if note.is_some_and(is_newer) || reused.contains(&lun.key()) {
@@ -104,7 +106,7 @@ fn describe_unread(unread: BTreeSet<String>) -> Option<String> {
     (!unread.is_empty()).then(|| {
         format!(
             "the LUNs that the disks of these pools have got since the backup are unknown: {}; a host that still has such \
-             a LUN would write to the next disk that gets its number, so log those hosts out, unless the pool will answer again",
+             a LUN would write to the next disk that gets its number, so log those hosts out, unless the pool will answer again, or has had no disks",
             first_few(unread.into_iter())
         )
     })
