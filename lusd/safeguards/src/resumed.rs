@@ -6,7 +6,8 @@
 //!
 //! * The owner follows which rbd-mirror has the image open. If another one appears before the first was seen to finish or
 //!   to stop, the owner [marks](crate::resync) the image.
-//! * A mark reaches the copy only with a later snapshot. So the owner also sends [the time](WATCHED_KEY) before which no
+//! * A mark reaches the copy only with a later snapshot, which the owner [takes](send_marks) at once. rbd-mirror then goes from
+//!   the resumed transfer straight to that one. If the owner is gone, that takes longer. So the owner also sends [the time](WATCHED_KEY) before which no
 //!   transfer was cut off, and a promotion doubts a copy that a new rbd-mirror has taken over since then.
 
 use std::collections::BTreeSet;
@@ -15,10 +16,11 @@ use std::fmt;
 use std::time::{Duration, SystemTime};
 
 use lusd_ceph::{Image, ImageHeader, OwnerNote, Pool, Result};
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use crate::protection::linked_since_promotion;
-use crate::resync::mark_for_resync;
+use crate::resync::{RESYNC_KEY, mark_for_resync, resync_mark};
 
 /// The metadata key of a time, in microseconds since the Unix epoch. An rbd-mirror that got the image before that time has
 /// resumed no transfer, or the image is marked.
@@ -109,12 +111,30 @@ pub(crate) struct ReplayerWatch<'a> {
     /// The watchers of the header, and when they last changed.
     watchers: (Vec<String>, Instant),
     observed: Instant,
+    /// Whether the image has a mark for a resumed transfer.
+    is_marked: watch::Sender<bool>,
 }
 
 impl<'a> ReplayerWatch<'a> {
     pub(crate) fn new(pool: &'a Pool, image_id: &'a str) -> Self {
         let now = Instant::now();
-        Self { pool, image_id, is_busy: true, watchers: (Vec::new(), now), observed: now }
+        Self {
+            pool,
+            image_id,
+            is_busy: true,
+            watchers: (Vec::new(), now),
+            observed: now,
+            is_marked: watch::Sender::new(false),
+        }
+    }
+
+    /// Returns the argument of [`send_marks`].
+    pub(crate) fn marks(&self) -> watch::Receiver<bool> {
+        self.is_marked.subscribe()
+    }
+
+    fn note_mark(&self, is_marked: bool) {
+        self.is_marked.send_if_modified(|old| std::mem::replace(old, is_marked) != is_marked);
     }
 
     /// Observes the image until the future is dropped.
@@ -151,6 +171,7 @@ impl<'a> ReplayerWatch<'a> {
         let linked = linked_since_promotion(&entries);
         let (Some(global_id), Some(newest)) = (global_id, linked.last()) else {
             self.is_busy = false;
+            self.note_mark(false);
             return Ok(());
         };
         let reports = pool.last_peer_reports(&global_id).await?;
@@ -182,11 +203,30 @@ impl<'a> ReplayerWatch<'a> {
             }
             Verdict::Whole | Verdict::Open => {}
         }
+        let header = pool.image_header(id, &[RESYNC_KEY]).await?;
+        self.note_mark(
+            resync_mark(&header, &note.global_id).is_some_and(|it| it.image_id == id && it.cause == CAUSE),
+        );
         if note != old {
             pool.set_owner_note(id, OwnerNote::Replayers, &note.to_string()).await?;
         }
         self.is_busy = is_present && !note.replayers.is_empty() && (is_before_snapshot || note.idle_at == 0);
         Ok(())
+    }
+}
+
+/// Takes a mirror snapshot for each new mark, and for one that the previous owner may not have sent.
+pub(crate) async fn send_marks(image: &Image, pool: &Pool, mut is_marked: watch::Receiver<bool>) {
+    while is_marked.changed().await.is_ok() {
+        while *is_marked.borrow_and_update() {
+            let taken = async {
+                pool.require_room().await?;
+                image.create_mirror_snapshot().await
+            };
+            let Err(error) = taken.await else { break };
+            tracing::debug!(%error, "cannot take the mirror snapshot that tells the other site about its copy");
+            sleep(REPORT_DELAY).await;
+        }
     }
 }
 

@@ -11,7 +11,7 @@ use std::time::SystemTime;
 use lusd_ceph::{Image, ImageHeader, MIRRORING, Pool, ReadOp, Result, SnapshotEntry, SnapshotKind};
 
 use crate::promotion::record_arrival;
-use crate::resumed::ReplayerWatch;
+use crate::resumed::{ReplayerWatch, send_marks};
 use crate::resync::mark_unchecked_first_copy;
 
 /// The omap key that `rbd_mirroring` has while the pool's mirroring is enabled.
@@ -109,6 +109,12 @@ impl Stamp {
 /// Stamps the image before each snapshot, if it may have snapshot-based mirroring, and follows its rbd-mirror daemons.
 /// The image's owner runs this, and drops the future before it closes the image. `pool` is the image's pool.
 pub async fn stamp_snapshots(image: &Image, pool: &Pool) {
+    let replayers = ReplayerWatch::new(pool, image.id());
+    let marks = replayers.marks();
+    tokio::join!(follow_snapshots(image, pool, replayers), send_marks(image, pool, marks));
+}
+
+async fn follow_snapshots(image: &Image, pool: &Pool, mut replayers: ReplayerWatch<'_>) {
     let mut notices = image.snapshot_notices();
     // The first stamp replaces the other site's, which shows that the image has come from there.
     if let Err(error) = record_arrival(pool, image.id()).await {
@@ -117,7 +123,6 @@ pub async fn stamp_snapshots(image: &Image, pool: &Pool) {
     if let Err(error) = mark_unchecked_first_copy(pool, image.id(), true).await {
         tracing::debug!(%error, "cannot check how mirroring has begun; the next snapshot repeats that");
     }
-    let mut replayers = ReplayerWatch::new(pool, image.id());
     let mut has_mirroring = pool_has_mirroring(pool).await.unwrap_or(true);
     loop {
         let notice = tokio::select! {
