@@ -39,7 +39,7 @@ pub enum Error {
     #[error("pool '{0}' is full; add OSDs, raise its quota or remove data")]
     PoolFull(String),
     /// An erase cannot end while these snapshots exist.
-    #[error("these snapshots were taken during an erase, so they are half erased; remove them first: {}", .0.join(", "))]
+    #[error("these snapshots may be half erased; remove them first: {}; rbd snap ls --all also shows those of groups", .0.join(", "))]
     HalfErased(Vec<String>),
     /// A monitor command failed.
     #[error("mon command {command}: {status} {errno}")]

@@ -21,7 +21,7 @@ pub enum Mark {
 impl Mark {
     /// Every mark.
     pub const ALL: [Self; 2] = [Self::Erase, Self::Rollback];
-    /// The metadata key with the snapshots that precede an unfinished erase.
+    /// The metadata key with the image's ID and its snapshot sequence at the beginning of an unfinished erase.
     const ERASE_START_KEY: &str = "lus_erasing_since";
 
     /// The metadata key of the mark.
@@ -71,7 +71,7 @@ impl Image {
             if let Some(end) = self.end_of_hold() {
                 end.await;
             }
-            let start = EraseStart::text(id, &pool.snapshot_entries(id).await?);
+            let start = format!("{id} {}", pool.snapshot_sequence(id).await?);
             self.set_metadata(Mark::ERASE_START_KEY, Some(&start)).await?;
         }
         if value.is_none() {
@@ -84,43 +84,24 @@ impl Image {
     }
 }
 
-/// The value of [`Mark::ERASE_START_KEY`]. Its lines are the image's ID, the newest snapshot's ID, and the snapshots' names.
-struct EraseStart(String);
-
-impl EraseStart {
-    fn text(image_id: &str, entries: &[SnapshotEntry]) -> String {
-        let newest = entries.iter().map(|entry| entry.id).max().unwrap_or(0);
-        let names = Vec::from_iter(entries.iter().map(|entry| entry.name.as_str()));
-        format!("{image_id}\n{newest}\n{}", names.join("\n"))
-    }
-
-    /// Whether a snapshot of the image `image_id` is older than the erase. Snapshots get new IDs in a mirror or a migration.
-    fn follows(&self, image_id: &str, entry: &SnapshotEntry) -> bool {
-        let mut lines = self.0.lines();
-        match (lines.next() == Some(image_id), lines.next().and_then(|id| id.parse().ok())) {
-            (true, Some(newest)) => entry.id <= newest,
-            _ => lines.any(|name| name == entry.name),
-        }
-    }
-}
-
 impl Pool {
-    /// Returns the beginning of an image's unfinished erase, if that is known.
-    async fn erase_start(&self, image_id: &str) -> Result<Option<EraseStart>> {
-        let mut found =
-            self.image_header(image_id, &[Mark::Erase.key(), Mark::ERASE_START_KEY]).await?.metadata;
-        let start = found.remove(Mark::ERASE_START_KEY).map(EraseStart);
-        Ok(start.filter(|_| found.contains_key(Mark::Erase.key())))
+    /// Returns the snapshot sequence at the beginning of an image's unfinished erase, if that was recorded. It is 0 in a copy, a
+    /// mirror or a migration's new image, whose snapshots have other IDs.
+    async fn erase_start(&self, image_id: &str) -> Result<Option<u64>> {
+        let found = self.image_header(image_id, &[Mark::Erase.key(), Mark::ERASE_START_KEY]).await?.metadata;
+        let start = found.get(Mark::ERASE_START_KEY).filter(|_| found.contains_key(Mark::Erase.key()));
+        let sequence = |text: &str| text.strip_prefix(image_id)?.strip_prefix(' ')?.parse().ok();
+        Ok(start.map(|text| sequence(text).unwrap_or(0)))
     }
 
-    /// Returns the snapshots that were taken during an image's unfinished erase.
+    /// Returns the snapshots that may have been taken during an image's unfinished erase.
     ///
     /// # Errors
     /// ENOENT for a missing image.
     pub async fn half_erased_snapshots(&self, image_id: &str) -> Result<Vec<SnapshotEntry>> {
         let Some(start) = self.erase_start(image_id).await? else { return Ok(Vec::new()) };
         let mut entries = self.snapshot_entries(image_id).await?;
-        entries.retain(|entry| !start.follows(image_id, entry));
+        entries.retain(|entry| entry.id > start);
         Ok(entries)
     }
 
@@ -135,19 +116,5 @@ impl Pool {
             true => Ok(()),
             false => Err(Error::HalfErased(entries.into_iter().map(|entry| entry.name).collect())),
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn snapshots_are_told_apart_by_id_in_the_erased_image_and_by_name_in_its_copies() {
-        let entry = |id, name: &str| SnapshotEntry { id, name: name.to_owned(), ..SnapshotEntry::default() };
-        let start = EraseStart(EraseStart::text("a1", &[entry(4, "nightly"), entry(7, "weekly")]));
-        assert!(start.follows("a1", &entry(7, "renamed")) && !start.follows("a1", &entry(8, "nightly")));
-        assert!(start.follows("b2", &entry(9, "weekly")) && !start.follows("b2", &entry(1, "7")));
-        assert!(!EraseStart(EraseStart::text("a1", &[])).follows("a1", &entry(1, "first")));
     }
 }

@@ -113,6 +113,8 @@ pub(super) async fn check_not_half_erased(disk: &Disk, name: &str) -> Result<()>
 fn half_erased(snapshot: &str) -> Failure {
     Failure::new(
         Errno::EPERM,
-        format!("{snapshot} was taken during an erase, so it is half erased; use another snapshot"),
+        format!(
+            "{snapshot} is not known to be older than the erase, so it may be half erased; use another snapshot"
+        ),
     )
 }
