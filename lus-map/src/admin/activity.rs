@@ -68,6 +68,8 @@ pub struct Load {
     pub others: u64,
     /// Number of failed commands. These are not included in the other counts.
     pub failed: u64,
+    /// Number of commands in any of these counts that change blocks. Version 1.0.0-rc.1 omits it.
+    pub changes: u64,
     /// Bytes read.
     pub read_bytes: u64,
     /// Bytes written.
@@ -93,6 +95,11 @@ impl Load {
         self.read_us.saturating_add(self.write_us).saturating_add(self.other_us)
     }
 
+    /// Whether a command has changed blocks, or has tried to.
+    pub fn has_changes(&self) -> bool {
+        self.writes > 0 || self.changes > 0
+    }
+
     /// Whether no command completed.
     pub fn is_idle(&self) -> bool {
         self.commands() == 0
@@ -106,6 +113,7 @@ impl AddAssign<&Self> for Load {
             (&mut self.writes, other.writes),
             (&mut self.others, other.others),
             (&mut self.failed, other.failed),
+            (&mut self.changes, other.changes),
             (&mut self.read_bytes, other.read_bytes),
             (&mut self.written_bytes, other.written_bytes),
             (&mut self.read_us, other.read_us),
@@ -135,7 +143,7 @@ impl LoadReport {
         let rest = rows.split_off(max.min(rows.len()));
         (self.rows, self.more, self.rest) = (rows, rest.len(), Load::default());
         rest.iter().for_each(|row| self.rest += &row.load);
-        self.more_written = rest.into_iter().filter(|row| row.load.writes > 0).map(|row| row.id).collect();
+        self.more_written = rest.into_iter().filter(|row| row.load.has_changes()).map(|row| row.id).collect();
     }
 }
 

@@ -129,7 +129,9 @@ def roll_back(world: World, choices: Choices) -> None:
         disk.replace(snapshot.data)
         disk.state = State.SERVED
 
-    _run(world, choices, Operation(disk, "lus lu snap rollback", lambda: (disk.name, snapshot, REALLY), effect, is_destructive=True), True)
+    # A released disk is refused while a host that knows it is logged in.
+    rollback = Operation(disk, "lus lu snap rollback", lambda: (disk.name, snapshot, REALLY), effect, is_destructive=True)
+    _run(world, choices, rollback, disk.state is not State.RELEASED)
 
 
 @action("long", 1.5, overlaps=True)

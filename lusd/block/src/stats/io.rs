@@ -94,6 +94,7 @@ struct KindCounters {
 pub struct IoStats {
     sides: [KindCounters; KINDS.len()],
     failed: AtomicU64,
+    changes: AtomicU64,
 }
 
 /// Adds to a counter without an atomic read-modify-write. No update is lost, because there is only one writer.
@@ -132,6 +133,12 @@ impl IoStats {
         add(&self.failed, 1);
     }
 
+    /// Counts a command that has changed blocks or has tried to, in addition to its category.
+    #[inline]
+    pub fn record_change(&self) {
+        add(&self.changes, 1);
+    }
+
     /// Returns the current values of the counters.
     pub fn sums(&self) -> Sums {
         let side = |side: &KindCounters| KindSums {
@@ -143,6 +150,7 @@ impl IoStats {
         Sums {
             sides: std::array::from_fn(|kind| side(&self.sides[kind])),
             failed: self.failed.load(Relaxed),
+            changes: self.changes.load(Relaxed),
             errors: [0; SENSE_KEYS],
         }
     }
@@ -174,6 +182,8 @@ pub struct Sums {
     sides: [KindSums; KINDS.len()],
     /// Number of failed commands.
     pub failed: u64,
+    /// Number of commands that have changed blocks or have tried to, including discards and copies.
+    pub changes: u64,
     /// Errors returned to hosts, by sense key. These are counted per LU, not per connection.
     pub errors: [u64; SENSE_KEYS],
 }
@@ -197,6 +207,7 @@ impl Sums {
             side.rados_nanos = join(side.rados_nanos, other.rados_nanos);
         }
         self.failed = join(self.failed, other.failed);
+        self.changes = join(self.changes, other.changes);
         self.errors.iter_mut().zip(&other.errors).for_each(|(n, other)| *n = join(*n, *other));
         self
     }

@@ -380,6 +380,7 @@ fn load(sums: &Sums) -> Load {
         writes: write.count(),
         others: other.count(),
         failed: sums.failed,
+        changes: sums.changes,
         read_bytes: read.bytes,
         written_bytes: write.bytes,
         read_us: read.nanos / 1000,

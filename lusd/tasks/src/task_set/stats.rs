@@ -52,6 +52,9 @@ impl Unsent {
         } else {
             stats.record_failure();
         }
+        if operation.writes && !operation.reserves {
+            stats.record_change();
+        }
         let summary = OpSummary { kind, offset, bytes, good };
         self.responses.push_back(UnsentResponse { lun: task.lun, summary, times, end: None });
     }

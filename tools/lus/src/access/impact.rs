@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use lus_map::sessions::LiveHost;
-use lus_map::{Change, Iqn, LuName, LusMap, Origin, Refusal};
+use lus_map::{Change, InstanceKey, Iqn, Login, LuName, LusMap, Origin, Refusal};
 use lusd_ceph::Errno;
 
 use crate::access::auth::{HostAuth, TargetAuth};
@@ -35,7 +35,7 @@ enum Scope<'a> {
     Disk(&'a LuName),
     /// The access of a target's hosts, or of one of them.
     Access(&'a Iqn, Option<&'a Iqn>),
-    /// The key of a subsystem, or of one of its hosts.
+    /// The secret or key of a target, or of one of its hosts.
     Key(&'a Iqn, Option<&'a Iqn>),
 }
 
@@ -61,10 +61,8 @@ impl<'a> Scope<'a> {
                 | HostCommand::Allow { target, initiator, .. }
                 | HostCommand::Portals { target, initiator, .. },
             ) => Self::Access(target, Some(initiator)),
-            Command::Target(TargetCommand::Auth(TargetAuth::Set { target, .. })) if target.is_nqn() => {
-                Self::Key(target, None)
-            }
-            Command::Host(HostCommand::Auth(HostAuth::Set { target, initiator, .. })) if target.is_nqn() => {
+            Command::Target(TargetCommand::Auth(TargetAuth::Set { target, .. })) => Self::Key(target, None),
+            Command::Host(HostCommand::Auth(HostAuth::Set { target, initiator, .. })) => {
                 Self::Key(target, Some(initiator))
             }
             Command::Host(HostCommand::Tls(HostTls::Set { host, .. } | HostTls::Rm(host))) => {
@@ -105,7 +103,7 @@ impl<'a> Scope<'a> {
                 | TargetCommand::Ls
                 | TargetCommand::Info { .. }
                 | TargetCommand::Copy { .. }
-                | TargetCommand::Auth(TargetAuth::Set { .. } | TargetAuth::Rm { .. } | TargetAuth::Ls),
+                | TargetCommand::Auth(TargetAuth::Rm { .. } | TargetAuth::Ls),
             )
             | Command::Host(
                 HostCommand::Add { .. }
@@ -118,7 +116,7 @@ impl<'a> Scope<'a> {
                 | HostCommand::Disconnect { .. }
                 | HostCommand::Test(_)
                 | HostCommand::Group(GroupCommand::Ls { .. })
-                | HostCommand::Auth(HostAuth::Set { .. } | HostAuth::Rm { .. } | HostAuth::Ls { .. })
+                | HostCommand::Auth(HostAuth::Rm { .. } | HostAuth::Ls { .. })
                 | HostCommand::Tls(HostTls::DropOld { .. } | HostTls::Ls { .. }),
             )
             | Command::Map(MapCommand::Backup(_) | MapCommand::Promote(_) | MapCommand::Enable(_))
@@ -213,7 +211,7 @@ impl<'a> ConnectedHosts<'a> {
     /// Adds the hosts' losses to the command's result. A command that has failed may be partly applied.
     pub(crate) async fn report(self, session: &Session, reply: Result<Reply>) -> Result<Reply> {
         let only = match self.scope {
-            Scope::Key(..) => return Ok(reply?.note(self.key_note())),
+            Scope::Key(target, _) => return Ok(reply?.note(self.key_note(target))),
             Scope::Disk(name) => self.map.lu_named(name).map(|lu| lu.id),
             Scope::All | Scope::Access(..) => None,
         };
@@ -225,11 +223,14 @@ impl<'a> ConnectedHosts<'a> {
         Ok(notes.into_iter().fold(reply, Reply::note))
     }
 
-    fn key_note(&self) -> String {
+    fn key_note(&self, target: &Iqn) -> String {
         let names: BTreeSet<String> = self.hosts.iter().map(|live| live.initiator.clone()).collect();
+        let (key, harm) = match target.is_nqn() {
+            true => ("key", "Linux deletes each path at its next reconnect"),
+            false => ("secret", "its next login fails, as after a failover"),
+        };
         format!(
-            "if this changes the key of a connected host, update the host now, or Linux deletes each path at its \
-             next reconnect. Connected: {}",
+            "if this changes the {key} of a connected host, update the host now, or {harm}. Connected: {}",
             first_few(names.into_iter())
         )
     }
@@ -268,7 +269,9 @@ pub(crate) async fn check_disruption(
 
 /// Describes each connected host that would lose a disk or its last path if the map `before` became `after`.
 pub(crate) async fn disruptions(session: &Session, before: &LusMap, after: &LusMap) -> Vec<String> {
-    let hosts = connected(session, before, Scope::All).await;
+    let (mut hosts, waiting) =
+        tokio::join!(connected(session, before, Scope::All), waiting_hosts(session, before));
+    hosts.extend(waiting);
     let lost = [losses::without_disks(before, after, &hosts), losses::without_paths(before, after, &hosts)];
     losses::limited(lost.concat())
 }
@@ -285,6 +288,38 @@ pub(crate) async fn connected_names(session: &Session, target: &Iqn) -> Result<B
 /// Describes what connected hosts would lose if the map `before` became `after`.
 pub(crate) async fn preview(session: &Session, before: &LusMap, after: &LusMap) -> Vec<String> {
     losses::describe(before, after, &connected(session, before, Scope::All).await, None, true)
+}
+
+/// Returns the hosts that are logged in at a daemon that is down. Such a host keeps its disks, and queues its writes.
+async fn waiting_hosts(session: &Session, map: &LusMap) -> Vec<LiveHost> {
+    let is_serving = map.daemons().any(|daemon| daemon.state.is_up());
+    let waits = |login: &&Login| match login.floating_portal() {
+        Some(_) => !is_serving,
+        None => map.daemon(&login.daemon).is_some_and(|daemon| !daemon.state.is_up()),
+    };
+    if is_serving && map.daemons().all(|daemon| daemon.state.is_up()) {
+        return Vec::new();
+    }
+    let targets = Vec::from_iter(map.targets().map(|target| target.iqn.clone()));
+    let logins = session.logins(&targets).await.unwrap_or_default();
+    let host = |login: &Login| LiveHost {
+        target: login.target.clone(),
+        initiator: login.initiator.clone(),
+        daemon: InstanceKey { id: login.daemon.clone(), up_from: login.since },
+        has_own_portal: login.floating_portal().is_none(),
+        floating: login.floating_portal().into_iter().collect(),
+        sources: BTreeSet::new(),
+        when: login.when,
+    };
+    targets.iter().flat_map(|target| logins.for_target(target)).filter(waits).map(host).collect()
+}
+
+/// Returns the names of the [waiting hosts](waiting_hosts) that have no other session with their target.
+pub(crate) async fn pathless_names(session: &Session, map: &LusMap) -> BTreeSet<String> {
+    let (live, waiting) = tokio::join!(connected(session, map, Scope::All), waiting_hosts(session, map));
+    let has_path =
+        |host: &LiveHost| live.iter().any(|it| it.target == host.target && it.initiator == host.initiator);
+    waiting.into_iter().filter(|host| !has_path(host)).map(|host| host.initiator).collect()
 }
 
 async fn connected(session: &Session, map: &LusMap, scope: Scope<'_>) -> Vec<LiveHost> {

@@ -153,17 +153,8 @@ impl LunCommand {
         {
             check_registrants(session, &mapping.target, lu).await?;
         }
-        if let Self::Unmap(Mapping { lu, .. }) = self
-            && let Some(map) = session.map_if_any().await?
-            && map
-                .lu_named(lu)
-                .is_some_and(|it| it.trashed.is_some() && map.all_luns().all(|other| other.lu != it.id))
-        {
-            let restore = lus_map::command!("lus lu restore {} --unmapped", lu);
-            let why = format!(
-                "{lu} is in the trash, and a restore brings its mappings back; to prevent that: {restore}"
-            );
-            return Err(Failure::new(Errno::EBUSY, why));
+        if let Self::Unmap(Mapping { lu, .. }) = self {
+            crate::lu::check_unmap_lasts(session, lu).await?;
         }
         match self {
             Self::Map {

@@ -104,6 +104,9 @@ pub(super) async fn group(
             session.change(join).await?
         }
         "remove" => {
+            for disk in &disks {
+                crate::lu::check_unmap_lasts(session, disk).await?;
+            }
             let (messages, hosts) = remove_in_batches(session, group, hosts, LunsOnLeave::Keep).await?;
             let part = |map: &LusMap, origin: &Origin| {
                 block_in_place(|| mappings::remove_from_group(map, origin, group, &hosts, &disks))

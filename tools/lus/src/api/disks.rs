@@ -45,6 +45,9 @@ pub(super) async fn named_by(
     let mut disk = fields.required("disk")?;
     let intent = if method == Method::Delete { Intent::Revoke } else { Intent::Grant };
     let note = make_current(session, vec![&mut disk], intent).await?.pop();
+    if method == Method::Delete {
+        crate::lu::check_unmap_lasts(session, &disk).await?;
+    }
     Ok((disk, note))
 }
 

@@ -332,7 +332,10 @@ async fn execute(shared: &Shared, routed: &RoutedRequest, fields: &Fields, peer:
             }
             let mut answer = done.unwrap_or_else(|failure| ApiResponse::failed(routed.method, &failure));
             let warning = session.unconfirmed_warning();
-            if has_ended && warning.is_some() {
+            if has_ended
+                && warning.is_some()
+                && !session.map().await.is_ok_and(|map| !map.meta().is_enabled())
+            {
                 answer.status = StatusCode::SERVICE_UNAVAILABLE;
             }
             answer.with_warning(warning)

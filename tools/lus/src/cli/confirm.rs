@@ -61,6 +61,10 @@ impl<'a> Findings<'a> {
         self.found.extend(description.map(|it| (risk, Failure::new(Errno::EPERM, it))));
     }
 
+    pub(crate) fn accepts(&self, risk: Risk) -> bool {
+        self.confirmation.accepts(risk)
+    }
+
     /// The kinds that the user has not accepted.
     pub(crate) fn unconfirmed(&self) -> Vec<String> {
         names(self.found.iter().map(|(risk, _)| *risk).filter(|it| !self.confirmation.accepts(*it)))

@@ -369,7 +369,8 @@ impl Session {
         // Wait until the daemons have been notified of the new epoch. If the process exited first, they would see the
         // change only on their next poll.
         let confirmed = async {
-            if revoked_lus(&before, &map, &before.diff(&map)).is_some() {
+            // No daemon serves a disabled map.
+            if before.meta().is_enabled() && revoked_lus(&before, &map, &before.diff(&map)).is_some() {
                 self.confirm(map.epoch(), &map).await;
             }
         };
@@ -390,6 +391,7 @@ impl Session {
     pub(crate) async fn confirm_earlier_changes(&self) {
         if !self.unconfirmed.lock().has_asked()
             && let Ok(Some(map)) = self.map_if_any().await
+            && map.meta().is_enabled()
         {
             self.confirm(Epoch(0), &map).await;
         }

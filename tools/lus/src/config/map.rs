@@ -236,7 +236,11 @@ impl RestoreArgs {
         let mut warnings = self.add_risks(session, configured, backup.map(), &secrets, &mut risks).await?;
         let is_outdated = baseline.is_some_and(|map| reported > Some(map.epoch()));
         let was_lost = (baseline.is_none() || is_outdated) && backup.is_from_cluster(fsid);
-        let copy = if was_lost { DaemonCopy::find(session, Some(&backup), reported).await } else { None };
+        let copy = if was_lost {
+            DaemonCopy::for_restore(session, &backup, reported, &mut risks).await
+        } else {
+            None
+        };
         let epoch = copy.iter().fold(epoch, |epoch, copy| epoch.max(copy.map.epoch()));
         let there = RestoreDestination { fsid, map: there, epoch };
         let origin = store.origin();
@@ -279,7 +283,7 @@ impl RestoreArgs {
         };
         let (epoch, said) = (map.epoch(), summary(&map));
         warnings.extend(crate::access::host::registrations::changed_by_restore(there.map, &map));
-        warnings.extend(access::remember(session, there.map, &backup, &map).await);
+        warnings.extend(access::remember(session, there.map, copy.as_ref(), &backup, &map).await);
         let alive: BTreeSet<_> =
             store.probe_daemons().await.map(|probe| probe.present.into_iter().collect()).unwrap_or_default();
         let has_daemons = reported.is_some() || !alive.is_empty();

@@ -49,7 +49,15 @@ pub(super) async fn single(session: &Session, name: &LuName, snapshot: &str, rea
     preflight(session, &disk).await?;
     require_room(session, std::slice::from_ref(&disk), snapshot).await?;
     if !hosts.is_empty() && !disk.lu.released {
-        writers::require_none(session, &disk.map, &[disk.lu.id]).await?;
+        writers::require_none(session, &disk.map, &[disk.lu.id], &hosts).await?;
+    } else if !hosts.is_empty() && !has_begun(session, &disk).await? {
+        let why = format!(
+            "logical unit {name} is released, so these hosts may have queued writes: {}; nothing was changed. Unmap the \
+             disk, or first: {}",
+            format_hosts(&hosts),
+            command!("lus lu reacquire {}", name)
+        );
+        return Err(Failure::new(Errno::EBUSY, why));
     }
     disk.drop_copy(session, Cause::Rollback).await?;
     let again = command!("lus lu snap rollback {} {} --yes-i-really-mean-it", name, snapshot);
@@ -136,7 +144,7 @@ pub(super) async fn group(
     }
     require_claimed(session, &map, &group)?;
     if !hosts.is_empty() && group.rollback.is_none() {
-        writers::require_none(session, &map, &set.members).await?;
+        writers::require_none(session, &map, &set.members, &hosts).await?;
     }
     // A refusal should come before any member has lost its copy.
     for disk in &disks {
@@ -221,6 +229,12 @@ async fn roll_back_all(disks: &[Disk], snapshot: &str) -> Result<()> {
         release::remove_rollback_mark(&disk.pool, &disk.image_id).await?;
     }
     Ok(())
+}
+
+/// Whether an earlier rollback has taken the disk out of service.
+async fn has_begun(session: &Session, disk: &Disk) -> Result<bool> {
+    Ok(session.claimed()?.is_resumed
+        || super::marks::unfinished_rollback(&disk.pool, &disk.spec, &disk.image_id).await?.is_some())
 }
 
 /// Looks up a snapshot, and checks that the disk has no half erased one, and that its size is a whole number of the LU's blocks.

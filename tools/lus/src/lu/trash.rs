@@ -51,7 +51,7 @@ pub(super) async fn trash(session: &Session, name: &LuName, really: bool) -> Res
     }
     session.claimed()?;
     if lu.trashed.is_none() {
-        match mappings::store(&disk.pool, &disk.image_id, lu, &saved).await {
+        match mappings::store(&disk.pool, &disk.image_id, (&map, lu), &saved).await {
             // The loop below explains a missing image.
             Err(failure) if failure.errno == Errno::ENOENT => {}
             stored => stored?,
@@ -117,15 +117,31 @@ pub(super) async fn trash(session: &Session, name: &LuName, really: bool) -> Res
     Ok(changed.into_reply().note(trash_hint(name)))
 }
 
+/// Checks that an unmap of `name` would last.
+///
+/// # Errors
+/// EBUSY if the LU has taken its mappings to the trash.
+pub(crate) async fn check_unmap_lasts(session: &Session, name: &LuName) -> Result<()> {
+    let Some(map) = session.map_if_any().await? else { return Ok(()) };
+    if map.lu_named(name).is_none_or(|lu| lu.trashed.is_none() || !mappings::of(&map, lu.id).is_empty()) {
+        return Ok(());
+    }
+    let restore = command!("lus lu restore {} --unmapped", name);
+    let why = format!(
+        "{name} is in the trash, and a restore brings its mappings back; to restore it without any: {restore}"
+    );
+    Err(Failure::new(Errno::EBUSY, why))
+}
+
 /// Restores an LU's image from the trash and serves the LU again, with its mappings unless it is to stay `unmapped`.
 ///
 /// # Errors
 /// ENOENT if the trash was purged; EEXIST if another image has taken its name. The refusal of a mapping, after the
 /// LU and its other mappings are back.
 pub(super) async fn restore(session: &Session, name: &LuName, unmapped: bool) -> Result<Reply> {
-    let map = session.map_if_any().await?;
-    let lu = map.as_ref().and_then(|map| map.lu_named(name)).ok_or_else(|| no_such_lu(name))?;
-    let (mut saved, mut keeper) = (Vec::new(), None);
+    let map = session.map_if_any().await?.ok_or_else(|| no_such_lu(name))?;
+    let lu = map.lu_named(name).ok_or_else(|| no_such_lu(name))?;
+    let (mut saved, mut outdated, mut keeper) = (Vec::new(), Vec::new(), None);
     if let Backend::Rbd { image: spec, image_id } = &lu.backend {
         let pool = image::pool_of(&session.cluster, lu, spec).await?;
         if let Some(ImageLocation::Trash { name: old, by: TrashSource::User | TrashSource::Other }) =
@@ -146,10 +162,12 @@ pub(super) async fn restore(session: &Session, name: &LuName, unmapped: bool) ->
             })?;
         }
         if lu.trashed.is_some() && !unmapped {
-            saved = match mappings::read(&pool, image_id, lu).await {
-                Err(failure) if failure.errno == Errno::ENOENT => Vec::new(),
-                read => read?,
-            };
+            match mappings::read(&pool, image_id, (&map, lu)).await {
+                Ok((found, true)) => saved = found,
+                Ok((found, false)) => outdated = found,
+                Err(failure) if failure.errno == Errno::ENOENT => {}
+                Err(failure) => return Err(failure),
+            }
         }
         keeper = Some((pool, image_id));
     }
@@ -180,7 +198,12 @@ pub(super) async fn restore(session: &Session, name: &LuName, unmapped: bool) ->
     let mut reply = reacquire_by(session, name, None, false, intent).await?;
     if let Some((pool, image_id)) = keeper {
         // Mappings that stay in the image apply only while the LU is in the trash, and the next trash replaces them.
-        let _ = mappings::store(&pool, image_id, lu, &[]).await;
+        let _ = mappings::store(&pool, image_id, (&map, lu), &[]).await;
+    }
+    let present = mappings::of(&map, lu.id);
+    for mapping in outdated.iter().filter(|it| !present.contains(it)) {
+        reply = reply
+            .note(format!("not mapped as {}, because the map has been restored since", mapping.describe()));
     }
     let mut refusals = Vec::new();
     for (mapping, result) in saved.iter().map(mappings::Mapping::describe).zip(results.into_inner()) {

@@ -1,5 +1,6 @@
 //! Finds a host that still writes to a disk, from the daemons' load reports.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use lus_map::activity::LoadReport;
@@ -7,6 +8,7 @@ use lus_map::{LuId, LusMap};
 use lusd_ceph::Errno;
 use tokio::time::sleep;
 
+use crate::access::impact;
 use crate::cli::error::{Failure, Result};
 use crate::cli::output::print_stderr;
 use crate::cluster::session::Session;
@@ -18,11 +20,23 @@ const MAX_MISSES: u32 = 3;
 /// A daemon repeats its last report for a little less than this.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// Watches `lus` for some seconds.
+/// Watches `lus`, which the logged-in `hosts` know, for some seconds.
 ///
 /// # Errors
-/// EBUSY as soon as a host writes to one of them; EAGAIN if a daemon does not answer.
-pub(super) async fn require_none(session: &Session, map: &LusMap, lus: &[LuId]) -> Result<()> {
+/// EBUSY as soon as a host writes to one of them; EAGAIN if a daemon does not answer, or a host has no path.
+pub(super) async fn require_none(
+    session: &Session,
+    map: &LusMap,
+    lus: &[LuId],
+    hosts: &BTreeSet<String>,
+) -> Result<()> {
+    if let Some(host) = impact::pathless_names(session, map).await.intersection(hosts).next() {
+        let why = format!(
+            "host {host} waits for a daemon that is down, and may have queued writes; nothing was changed. Start that \
+             daemon, or unmap the disk"
+        );
+        return Err(Failure::new(Errno::EAGAIN, why));
+    }
     print_stderr(format_args!("checking for {SAMPLES} s that no host writes"));
     // The first report covers the time before the command.
     session.store().query_activity().await?;
@@ -54,10 +68,10 @@ pub(super) async fn require_none(session: &Session, map: &LusMap, lus: &[LuId]) 
 
 fn writer(report: &LoadReport, lu: &LuId) -> Option<String> {
     let id = lu.to_string();
-    let named = report.rows.iter().find(|row| row.id == id && row.load.writes > 0);
+    let named = report.rows.iter().find(|row| row.id == id && row.load.has_changes());
     // A daemon of version 1.0.0-rc.1 does not say to which disks the omitted rows write.
     let is_omitted =
-        report.rest.writes > 0 && (report.more_written.is_empty() || report.more_written.contains(&id));
+        report.rest.has_changes() && (report.more_written.is_empty() || report.more_written.contains(&id));
     named.map(|row| format!("host {}", row.host)).or(is_omitted.then(|| "a host".to_owned()))
 }
 

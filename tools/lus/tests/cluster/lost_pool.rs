@@ -210,7 +210,7 @@ fn number_of_a_disk_in_a_removed_namespace_goes_to_no_other_disk() {
 
 #[test]
 fn restore_asks_if_the_notes_of_a_pool_are_removed_or_cannot_be_read() {
-    let (mut site, pool) = (Site::new(), unique("removed"));
+    let (site, pool) = (Site::new(), unique("removed"));
     site.back_up("nightly");
     site.f.mon(json!({"prefix": "osd pool create", "pool": pool, "pg_num": 1}));
     site.run(&format!("lu create {pool}/gone 4M"));
@@ -406,6 +406,47 @@ fn unreserve_clears_reservations_that_only_the_image_has() {
     assert!(site.run(&format!("lu unreserve {disk} {SURE}")).contains("1 registration"));
     let notes = site.f.runtime.block_on(images.owner_notes(image_id)).unwrap();
     assert_eq!(notes.get(OwnerNote::Reservations), None);
+}
+
+#[test]
+fn disk_from_the_trash_does_not_get_a_mapping_back_that_ended_after_a_restore_of_the_map() {
+    let mut site = Site::new();
+    let disk = site.mapped("trashed", TARGET, "");
+    site.back_up("nightly");
+    site.run(&format!("lu trash {disk} {SURE}"));
+    site.restore("nightly");
+    site.run(&format!("lun unmap {TARGET} {disk}"));
+    assert!(site.run(&format!("lu restore {disk}")).contains("because the map has been restored"));
+    assert_eq!(site.luns(), []);
+}
+
+#[test]
+fn apply_asks_before_a_new_disk_gets_the_data_of_an_old_image() {
+    let mut site = Site::new();
+    let disk = site.disk("old");
+    site.run(&format!("lu rm {disk} --keep-image {SURE}"));
+    rbd(&format!("bench --io-type write --io-total 4K {disk}"));
+    let apply = |size: &str| {
+        std::fs::write(site.path("spec"), format!("disks: [{{name: {disk}{size}}}]\n")).unwrap();
+        site.f.lus(&format!("apply -i {}", site.path("spec")))
+    };
+    assert!(apply(", size: 8M").failure(17).contains("exists and has data"));
+    apply("").data();
+}
+
+#[test]
+fn restore_remembers_the_restrictions_that_only_the_copy_of_a_daemon_has() {
+    let site = Site::new();
+    site.back_up("nightly");
+    site.run(&format!("host add {TARGET} {HOST}"));
+    site.run(&format!("host allow {TARGET} {HOST} 10.0.0.0/8"));
+    let newer = site.f.runtime.block_on(site.f.store().load()).unwrap();
+    let copies = site.f.runtime.block_on(CopyStore::open(site.f.cluster(), &site.f.map_pool)).unwrap();
+    let (daemon, secrets) = ("a".parse().unwrap(), Secrets::new(Default::default()));
+    site.f.runtime.block_on(copies.store(&daemon, &newer, &secrets)).unwrap();
+    site.lose_map();
+    site.restore("nightly");
+    assert!(site.run(&format!("host add {TARGET} {HOST}")).contains("keeps the address rule 10.0.0.0/8"));
 }
 
 #[test]

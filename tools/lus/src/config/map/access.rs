@@ -112,18 +112,20 @@ pub(super) async fn add_risks(
     Ok(())
 }
 
-/// Adds the backup's remembered restrictions, and those of everything that `restored` drops from the `current` map.
-/// Returns a warning.
+/// Adds the backup's remembered restrictions, and those of everything that `restored` drops from the `current` map or
+/// from a daemon's `copy` of a lost one. Returns a warning.
 pub(super) async fn remember(
     session: &Session,
     current: Option<&LusMap>,
+    copy: Option<&DaemonCopy>,
     backup: &Backup,
     restored: &LusMap,
 ) -> Option<String> {
     let (secrets, mut evicted) = (session.secrets().await.ok().flatten(), 0);
     let [old, new] = [current.unwrap_or(restored), restored].map(|map| Access::new(map, secrets.as_ref()));
+    let lost = copy.map(|copy| Access::new(&copy.map, copy.secrets.as_ref().or(secrets.as_ref())));
     let stored = session.store().edit_remembered(|all| {
-        evicted = all.add_removals(&old, &new, session.now());
+        evicted = lost.iter().chain([&old]).map(|old| all.add_removals(old, &new, session.now())).sum();
         evicted += all.merge(backup.remembered(), &new, !backup.is_from_cluster(restored.fsid()));
     });
     match stored.await {

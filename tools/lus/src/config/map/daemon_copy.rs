@@ -5,9 +5,12 @@ use std::time::Duration;
 use lus_map::backup::{Backup, RestoreDestination};
 use lus_map::{DaemonId, Epoch, LusMap, Secrets};
 use lus_map_store::{CopyStore, MapCopy};
+use lusd_ceph::Errno;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::cli::confirm::{Findings, Risk};
 use crate::cli::error::{Failure, Result};
+use crate::cli::output::print_stderr;
 use crate::cluster::daemon_reports;
 use crate::cluster::session::Session;
 
@@ -15,6 +18,8 @@ use crate::cluster::session::Session;
 const REPORTED_WAIT: Duration = Duration::from_secs(12);
 /// How long it waits otherwise. A daemon stores its copy within a second once the pool exists.
 const UNREPORTED_WAIT: Duration = Duration::from_secs(2);
+/// The manager drops the report of a daemon that has been silent for a minute.
+const REPORT_LIFETIME: Duration = Duration::from_secs(90);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The timeout for listing and reading the copies. A placement group that is down must not prevent the restore.
 const READ_TIMEOUT: Duration = Duration::from_secs(20);
@@ -54,6 +59,33 @@ impl DaemonCopy {
         };
         let secrets = timeout(READ_TIMEOUT, store.secrets(&copy)).await.ok().and_then(|read| read.ok()?);
         Some(Self { map: copy.backup.map().clone(), daemon: copy.daemon, secrets })
+    }
+
+    /// Like [`find`](Self::find), but also waits for a stalled daemon that has reported a newer map than `backup` and all
+    /// copies. Adds a risk if the manager still lists that daemon afterwards.
+    pub(super) async fn for_restore(
+        session: &Session,
+        backup: &Backup,
+        mut reported: Option<Epoch>,
+        risks: &mut Findings<'_>,
+    ) -> Option<Self> {
+        let deadline = Instant::now() + REPORT_LIFETIME;
+        loop {
+            let copy = Self::find(session, Some(backup), reported).await;
+            if reported <= Some(copy.as_ref().map_or(backup.map(), |copy| &copy.map).epoch()) {
+                return copy;
+            }
+            if risks.accepts(Risk::WiderAccess) || Instant::now() >= deadline {
+                let why = "a daemon has a newer map than the backup, but has not stored it, so the restore may bring back \
+                           access that was revoked";
+                risks.add(Risk::WiderAccess, Failure::new(Errno::EPERM, why));
+                return copy;
+            }
+            print_stderr(
+                "waiting until a daemon with a newer map stores it, or the manager drops that daemon",
+            );
+            reported = daemon_reports::newest_epoch_of_pool(session).await;
+        }
     }
 
     /// Returns the newest copy with its secrets, for `lus map backup --from-daemon`.

@@ -42,6 +42,8 @@ struct ImageChanges<'a> {
     new: Vec<Option<NewDisk>>,
     /// The disks whose images must be created, with their index in `new`.
     missing: Vec<(usize, &'a Disk)>,
+    /// The disks that could be meant as new ones, but whose images have data.
+    adopted: Vec<&'a Disk>,
     /// The images that must grow, with their new size.
     growing: Vec<(LuName, u64)>,
     differences: Vec<Difference>,
@@ -98,6 +100,14 @@ impl ApplyArgs {
                 Errno::EPERM,
                 format!("{} is a new, empty image; {doubt}", disk.name),
             );
+        }
+        for disk in &found.adopted {
+            let why = format!(
+                "image {} exists and has data, which the disk's hosts would get; to use that data, omit the size, or else \
+                 choose another name",
+                disk.name
+            );
+            risks.add(Risk::WiderAccess, disk.line, Errno::EEXIST, why);
         }
         let mut secrets = SecretChanges::plan(session, self, &spec, &after, &mut risks).await?;
         let keys = KeyChanges::plan(session, self, &spec, &map, &after, &mut risks).await?;
@@ -229,6 +239,7 @@ impl ApplyArgs {
                     let seen = images.inspect(map, disk).await.map_err(at)?;
                     let block_size = seen.new.as_ref().map(|new| new.request.block_size);
                     changes.missing.extend(seen.is_missing.then_some((changes.new.len(), disk)));
+                    changes.adopted.extend(seen.has_old_data.then_some(disk));
                     changes.notes.extend(seen.notes);
                     changes.new.push(seen.new);
                     (disk.name.clone(), seen.image.zip(block_size))

@@ -14,7 +14,7 @@ use lus_spec::{ImageFacts, Spellings, exact_size};
 use lusd_ceph::{Errno, Image, ImageLocation, Pool, ReadOp};
 
 use super::provenance::Provenance;
-use super::{layout, validate_image, wait_for_release};
+use super::{is_empty_image, layout, validate_image, wait_for_release};
 use crate::cli::error::{Failure, Kind, Result};
 use crate::cli::options::Really;
 use crate::cli::output::{Reply, print_stderr};
@@ -39,6 +39,8 @@ pub(crate) struct Inspected {
     pub(crate) image: Option<ImageFacts>,
     /// Whether the image is yet to be created.
     pub(crate) is_missing: bool,
+    /// Whether the entry could describe a new disk, but its image has data.
+    pub(crate) has_old_data: bool,
     /// Messages for the user.
     pub(crate) notes: Vec<String>,
 }
@@ -163,7 +165,7 @@ impl<'a> Images<'a> {
             self.provenance(map).await?.check_volatile(disk)?;
         }
         let new = Some(NewDisk { request: identity.add_request(backend), details: exact_size(size()?) });
-        Ok(Inspected { new, image: None, is_missing: false, notes: Vec::new() })
+        Ok(Inspected { new, image: None, is_missing: false, has_old_data: false, notes: Vec::new() })
     }
 
     async fn inspect_image(
@@ -179,7 +181,8 @@ impl<'a> Images<'a> {
             let request = AddLu { pool_id: u64::try_from(pool.id()).ok(), ..identity.add_request(backend) };
             Some(NewDisk { request, details })
         };
-        let mut found = Inspected { new: None, image: None, is_missing: false, notes: Vec::new() };
+        let mut found =
+            Inspected { new: None, image: None, is_missing: false, has_old_data: false, notes: Vec::new() };
         if let State::Trashed { image_id } = &disk.state {
             match pool.find_images(std::slice::from_ref(image_id)).await?.pop() {
                 Some(ImageLocation::Trash { name, .. }) if name == spec.image() => {
@@ -253,6 +256,8 @@ impl<'a> Images<'a> {
         {
             wait_for_release(self.session, id, spec).await?;
         }
+        found.has_old_data =
+            disk.size.is_some() && !has_identity(disk) && !is_empty_image(&pool, spec, &image_id).await?;
         found.new = new(&identity, &image_id, format!("existing image of {}", exact_size(size)));
         Ok(Inspected { image: Some(self.read_facts(&pool, &image_id).await?), ..found })
     }

@@ -15,6 +15,8 @@ const KEY: &str = "lus_trashed_mappings";
 struct Stored {
     /// The LU's ID. Copies and clones inherit the metadata.
     lu: String,
+    /// The creation time of the map. A restored map has another one, and may have given the disk mappings that ended since.
+    map: u64,
     mappings: Vec<Mapping>,
 }
 
@@ -60,17 +62,26 @@ pub(super) fn of(map: &LusMap, id: LuId) -> Vec<Mapping> {
     own.chain(of_groups).collect()
 }
 
-/// Replaces the mappings that the image keeps for `lu`.
-pub(super) async fn store(pool: &Pool, image_id: &str, lu: &Lu, mappings: &[Mapping]) -> Result<()> {
-    let stored = Stored { lu: lu.id.to_string(), mappings: mappings.to_vec() };
+/// Replaces the mappings that the image keeps for `lu` of `map`.
+pub(super) async fn store(
+    pool: &Pool,
+    image_id: &str,
+    (map, lu): (&LusMap, &Lu),
+    mappings: &[Mapping],
+) -> Result<()> {
+    let stored = Stored { lu: lu.id.to_string(), map: map.meta().created.0, mappings: mappings.to_vec() };
     let text = (!mappings.is_empty()).then(|| serde_json::json!(stored).to_string());
     Ok(pool.set_image_metadata(image_id, KEY, text.as_deref()).await?)
 }
 
-/// Reads the mappings that the image keeps for `lu`.
-pub(super) async fn read(pool: &Pool, image_id: &str, lu: &Lu) -> Result<Vec<Mapping>> {
+/// Reads the mappings that the image keeps for `lu`. Also returns whether they are from `map`, and not from before its restore.
+pub(super) async fn read(
+    pool: &Pool,
+    image_id: &str,
+    (map, lu): (&LusMap, &Lu),
+) -> Result<(Vec<Mapping>, bool)> {
     let header = pool.image_header(image_id, &[KEY]).await?;
-    let Some(text) = header.metadata.get(KEY) else { return Ok(Vec::new()) };
+    let Some(text) = header.metadata.get(KEY) else { return Ok((Vec::new(), true)) };
     let stored: Stored = serde_json::from_str(text).map_err(|error| {
         let restore = command!("lus lu restore {} --unmapped", lu.name());
         Failure::new(
@@ -78,7 +89,8 @@ pub(super) async fn read(pool: &Pool, image_id: &str, lu: &Lu) -> Result<Vec<Map
             format!("the image's key {KEY} is damaged: {error}; to ignore it: {restore}"),
         )
     })?;
-    Ok(if stored.lu == lu.id.to_string() { stored.mappings } else { Vec::new() })
+    let mappings = if stored.lu == lu.id.to_string() { stored.mappings } else { Vec::new() };
+    Ok((mappings, stored.map == map.meta().created.0))
 }
 
 impl Mapping {
