@@ -99,8 +99,9 @@ pub struct RemovedPools {
 
 impl RemovedPools {
     /// The number of pools that were removed since `earlier`, besides the map's pool of that time. Without `earlier`, all count.
-    pub fn since(self, earlier: Option<Self>) -> u64 {
-        let known = earlier.map_or(0, |it| it.count.saturating_add(u64::from(it.map_pool != self.map_pool)));
+    /// `exists` tells whether the cluster still has a pool.
+    pub fn since(self, earlier: Option<Self>, exists: impl Fn(i64) -> bool) -> u64 {
+        let known = earlier.map_or(0, |it| it.count.saturating_add(u64::from(!exists(it.map_pool))));
         self.count.saturating_sub(known)
     }
 }

@@ -212,10 +212,15 @@ fn backup_tells_which_pools_were_removed_before_it_and_does_not_count_its_own() 
     let text = old.clone().with_removed_pools(pools(3, 2)).to_text();
     let earlier = Backup::from_bytes(text.as_bytes()).unwrap().removed_pools();
     assert_eq!(
-        [pools(3, 2), pools(4, 2), pools(4, 9), pools(5, 9)].map(|now| now.since(earlier)),
+        [pools(3, 2), pools(4, 2), pools(4, 9), pools(5, 9)]
+            .map(|now| now.since(earlier, |id| id == now.map_pool)),
         [0, 1, 0, 1]
     );
-    assert_eq!(pools(3, 2).since(Backup::from_bytes(old.to_text().as_bytes()).unwrap().removed_pools()), 3);
+    assert_eq!(pools(4, 9).since(earlier, |_| true), 1, "the map's pool was only renamed");
+    assert_eq!(
+        pools(3, 2).since(Backup::from_bytes(old.to_text().as_bytes()).unwrap().removed_pools(), |_| true),
+        3
+    );
     let edited = text.replace("\"count\": 3", "\"count\": 4");
     assert_eq!(Backup::from_bytes(edited.as_bytes()), Err(BackupError::Checksum));
 }

@@ -117,7 +117,7 @@ pub(crate) async fn read(session: &Session, backup: &Backup) -> Result<(Vec<Begi
         }
     }
     // Nothing shows whether a removed pool has had disks, so each one counts.
-    let removed = removed_pools(session).await?.since(backup.removed_pools());
+    let removed = removed_pools(session).await?.since(backup.removed_pools(), |id| pools.name(id).is_some());
     unread.extend(
         (removed > 0).then(|| format!("{} that the cluster has removed", count(removed as usize, "pool"))),
     );
