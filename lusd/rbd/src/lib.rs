@@ -356,7 +356,14 @@ fn spawn(
 
 /// The failure state that an interrupted SANITIZE or FORMAT UNIT has left on `image`, if any.
 pub async fn interrupted_erase(image: &Image) -> Operation {
-    erase::interrupted_erase(image.name(), image.metadata(Mark::Erase.key()).await)
+    let marker = image.metadata(Mark::Erase.key()).await;
+    // The last owner may have died before it recorded the beginning.
+    if matches!(marker, Ok(Some(_)))
+        && let Err(error) = image.record_erase_start().await
+    {
+        tracing::debug!(%error, "cannot record which snapshots precede the erase");
+    }
+    erase::interrupted_erase(image.name(), marker)
 }
 
 #[cfg(test)]

@@ -71,8 +71,7 @@ impl Image {
             if let Some(end) = self.end_of_hold() {
                 end.await;
             }
-            let start = format!("{id} {}", pool.snapshot_sequence(id).await?);
-            self.set_metadata(Mark::ERASE_START_KEY, Some(&start)).await?;
+            self.record_erase_start().await?;
         }
         if value.is_none() {
             // The change is complete even if this fails, because these keys mean nothing without the mark.
@@ -81,6 +80,19 @@ impl Image {
             }
         }
         Ok(())
+    }
+
+    /// Records that the present snapshots precede the image's unfinished erase, unless its beginning is known.
+    ///
+    /// # Errors
+    /// Any RADOS error.
+    pub async fn record_erase_start(&self) -> Result<()> {
+        let (pool, id) = (self.header_pool()?, self.id());
+        if pool.erase_start(id).await?.is_some() {
+            return Ok(());
+        }
+        let start = format!("{id} {}", pool.snapshot_sequence(id).await?);
+        pool.set_image_metadata(id, Mark::ERASE_START_KEY, Some(&start)).await
     }
 }
 
