@@ -64,6 +64,7 @@ fn main() -> anyhow::Result<()> {
         runtime.block_on(handles[i % shards].accept(Box::new(Accepted {
             service: service.iscsi.clone(),
             stream,
+            cipher: None,
             replay: None,
             via: None,
         })));

@@ -180,19 +180,16 @@ async fn receive(
             debug!(%daemon, "dropping a stream from a daemon that is not in the map yet");
             continue;
         };
-        let stream = match accepted.open() {
-            Ok(stream) => stream.into_tcp().await,
-            Err(error) => Err(error),
-        };
-        match stream {
-            Ok(stream) => {
+        match accepted.open().and_then(lusd_peer::PeerStream::into_socket) {
+            Ok(lusd_common::peer_socket::PeerSocket { stream, cipher }) => {
                 let via = Some(ForwardingPeer {
                     daemon,
                     group_tag: group_tag.get(),
                     session: None,
                     copies_for: None,
                 });
-                let accepted = connection::Accepted { service: service.clone(), stream, replay: None, via };
+                let accepted =
+                    connection::Accepted { service: service.clone(), stream, cipher, replay: None, via };
                 let (shard, accepted) = balance.claim().attach(Box::new(accepted));
                 service.tasks.block.send_to_shard(shard, accepted);
             }

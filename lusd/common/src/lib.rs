@@ -1,4 +1,4 @@
-//! The clock, the health checks, the backoff, the crash context and the awaitable value that all layers of `lusd` use.
+//! The clock, the health checks, the backoff, the crash context, the awaitable value and the peer socket that all layers of `lusd` use.
 #![forbid(unsafe_code)]
 
 pub mod backoff;
@@ -8,3 +8,4 @@ pub mod crash_context;
 pub mod health;
 pub mod log;
 pub mod observed;
+pub mod peer_socket;

@@ -74,7 +74,7 @@ impl PeerLinks for Peers {
     fn connect(&self, to: &InstanceKey) -> Connecting {
         let (peers, to) = (self.clone(), to.clone());
         Box::pin(
-            async move { Peers::connect(&peers, &to).await.map_err(std::io::Error::other)?.into_tcp().await },
+            async move { Peers::connect(&peers, &to).await.map_err(std::io::Error::other)?.into_socket() },
         )
     }
 

@@ -27,6 +27,7 @@ use lusd_block::shard::inbox::Inbox;
 use lusd_block::shard::{Incoming, Shard};
 use lusd_common::clock;
 use lusd_common::log::REPEATING;
+use lusd_common::peer_socket::{PeerSocket, RecordCipher};
 use lusd_iscsi::{AsyncEvent, CloseReason, Event as ProtocolEvent, LoginStatus, LogoutReason, SessionType};
 use lusd_scsi::InitiatorPort;
 use lusd_tasks::forward::ForwardingPeer;
@@ -59,6 +60,8 @@ pub struct Accepted {
     pub service: Arc<IscsiService>,
     /// The accepted socket.
     pub stream: std::net::TcpStream,
+    /// The encryption of a socket from another daemon.
+    pub cipher: Option<Box<dyn RecordCipher>>,
     /// Login traffic to replay, if the connection started on another shard.
     pub replay: Option<LoginReplay>,
     /// The peer daemon, if this connection carries forwarded commands.
@@ -102,9 +105,9 @@ macro_rules! task_context {
 
 /// Serves an accepted connection until it closes.
 async fn serve(shard: &Rc<Shard>, accepted: Accepted) {
-    let Accepted { service, stream, replay, via } = accepted;
+    let Accepted { service, stream, cipher, replay, via } = accepted;
     let portal = stream.local_addr();
-    match Stream::from_std(stream) {
+    match Stream::from_peer(PeerSocket { stream, cipher }) {
         Ok(stream) => serve_stream(shard, service, stream, replay, via).await,
         Err(err) => {
             let at = portal.map_or_else(|_| "a portal".to_owned(), |portal| portal.to_string());

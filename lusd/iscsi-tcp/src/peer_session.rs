@@ -103,7 +103,7 @@ pub fn open_peer_session(
     is_needed: IsNeeded,
 ) -> Rc<dyn PeerSession> {
     let (connector, peer) = (router.clone(), to.clone());
-    let stream = Box::pin(async move { Stream::from_std(connector.connect(&peer).await?) });
+    let stream = Box::pin(async move { Stream::from_peer(connector.connect(&peer).await?) });
     open_peer_session_on(stream, router, to, login, is_needed)
 }
 

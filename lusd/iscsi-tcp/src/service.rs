@@ -145,6 +145,6 @@ impl Acceptor for IscsiService {
     }
 
     fn incoming(self: Arc<Self>, stream: TcpStream) -> Box<dyn Incoming> {
-        Box::new(Accepted { service: self, stream, replay: None, via: None })
+        Box::new(Accepted { service: self, stream, cipher: None, replay: None, via: None })
     }
 }

@@ -10,13 +10,13 @@
 //!
 //! Brackets mark encrypted payloads. See [`stream`](super::stream) for the traffic after the handshake.
 
-use std::sync::Arc;
-
 use lus_map::peer::PeerKey;
 use lus_map::{Epoch, InstanceKey};
 use serde::{Deserialize, Serialize};
-use snow::{Builder, HandshakeState, StatelessTransportState};
+use snow::{Builder, HandshakeState};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+
+use crate::cipher::{AesKey, Cipher};
 
 /// The first bytes of every connection. The last byte is the protocol version.
 const PREAMBLE: [u8; 8] = *b"LUSPEER1";
@@ -81,14 +81,20 @@ struct Hello {
     purpose: Purpose,
     /// True if the sender requires encryption.
     secure: bool,
+    /// True if the sender can use AES.
+    #[serde(default)]
+    aes: bool,
 }
 
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Serialize, Deserialize)]
 struct Welcome {
     me: WireInstance,
     secure: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     refused: Option<String>,
+    /// The AES keys for the initiator's records and for the responder's.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    aes_keys: Option<[AesKey; 2]>,
 }
 
 /// This daemon's identity, key and encryption setting for handshakes.
@@ -100,7 +106,7 @@ pub(super) struct Identity {
 }
 
 /// The session keys of an encrypted connection, or `None` if the connection uses checksums only.
-pub(super) type Keys = Option<Arc<StatelessTransportState>>;
+pub(super) type Keys = Option<Cipher>;
 
 /// The nonce of the final handshake message. The encrypted data that follows uses the subsequent nonces.
 const CONFIRMATION: u64 = 0;
@@ -121,7 +127,8 @@ pub(super) async fn initiate<S: AsyncRead + AsyncWrite + Unpin>(
     purpose: Purpose,
 ) -> Result<Keys, HandshakeError> {
     let mut noise = builder(identity)?.build_initiator()?;
-    let hello = Hello { from: (&identity.me).into(), to: to.into(), purpose, secure: identity.secure };
+    let hello =
+        Hello { from: (&identity.me).into(), to: to.into(), purpose, secure: identity.secure, aes: true };
     stream.write_all(&PREAMBLE).await?;
     send_message(stream, &mut noise, &hello).await?;
     let welcome: Welcome = receive_message(stream, &mut noise).await?;
@@ -140,7 +147,7 @@ pub(super) async fn initiate<S: AsyncRead + AsyncWrite + Unpin>(
     let mut message = [0; 64];
     let len = keys.write_message(CONFIRMATION, &[], &mut message)?;
     send(stream, &message[..len]).await?;
-    Ok(welcome.secure.then(|| Arc::new(keys)))
+    Ok(welcome.secure.then(|| Cipher::new(keys, welcome.aes_keys)))
 }
 
 /// Performs the handshake as the accepting side. `refuse` returns the reason to reject a peer, if any.
@@ -161,14 +168,18 @@ pub(super) async fn respond<S: AsyncRead + AsyncWrite + Unpin>(
     let refused =
         if hello.to == me { refuse(&from, hello.purpose) } else { Some("wrong daemon instance".to_owned()) };
     let secure = hello.secure || identity.secure;
-    send_message(stream, &mut noise, &Welcome { me, secure, refused: refused.clone() }).await?;
+    let mut random = [AesKey::default(); 2];
+    getrandom::fill(random.as_flattened_mut()).map_err(|error| std::io::Error::other(error.to_string()))?;
+    let aes_keys = (secure && hello.aes && refused.is_none()).then_some(random);
+    send_message(stream, &mut noise, &Welcome { me, secure, refused: refused.clone(), aes_keys }).await?;
     if let Some(reason) = refused {
         return Err(HandshakeError::Refused(format!("{from}: {reason}")));
     }
     let keys = noise.into_stateless_transport_mode()?;
     let message = receive(stream).await?;
     keys.read_message(CONFIRMATION, &message, &mut [0; 64])?;
-    Ok(IncomingPeer { from, purpose: hello.purpose, keys: secure.then(|| Arc::new(keys)) })
+    let keys = secure.then(|| Cipher::new(keys, aes_keys.map(|[theirs, ours]| [ours, theirs])));
+    Ok(IncomingPeer { from, purpose: hello.purpose, keys })
 }
 
 fn builder(identity: &Identity) -> Result<Builder<'_>, HandshakeError> {
@@ -217,6 +228,7 @@ async fn receive<S: AsyncRead + Unpin>(stream: &mut S) -> Result<Vec<u8>, Handsh
 
 #[cfg(test)]
 mod tests {
+    use lusd_common::peer_socket::RecordCipher;
     use tokio::io::duplex;
 
     use super::*;
@@ -254,6 +266,45 @@ mod tests {
             assert_eq!((far.from, far.purpose), (a.me, Purpose::Stream));
             assert_eq!((near.is_some(), far.keys.is_some()), (one || other, one || other));
         }
+    }
+
+    #[tokio::test]
+    async fn each_direction_has_its_own_aes_key_and_accepts_a_record_once() {
+        let (a, b) = (identity("a", 1, true), identity("b", 1, true));
+        let (near, far) = run_handshake(&a, &b, &b.me, None).await;
+        let (mut near, mut far) = (near.unwrap().unwrap(), far.unwrap().keys.unwrap());
+        assert_eq!(format!("{near:?}"), "Cipher(AES)");
+        let mut sealed = [7; 48];
+        near.seal(&mut sealed).unwrap();
+        let mut opened = sealed;
+        far.open(&mut opened).unwrap();
+        assert!(opened[..32] == [7; 32] && sealed[..32] != [7; 32]);
+        assert!(far.open(&mut sealed.clone()).is_err() && near.open(&mut sealed).is_err());
+    }
+
+    #[tokio::test]
+    async fn daemon_that_does_not_offer_aes_gets_the_cipher_of_the_handshake() {
+        let (a, b) = (identity("a", 1, false), identity("b", 1, true));
+        let (mut near, mut far) = duplex(1 << 16);
+        let old = async {
+            let mut noise = builder(&a).unwrap().build_initiator().unwrap();
+            let hello =
+                serde_json::json!({"from": ["a", 7], "to": ["b", 7], "purpose": "stream", "secure": false});
+            near.write_all(&PREAMBLE).await.unwrap();
+            send_message(&mut near, &mut noise, &hello).await.unwrap();
+            receive_message::<_, serde_json::Value>(&mut near, &mut noise).await.unwrap();
+            let (keys, mut message) = (noise.into_stateless_transport_mode().unwrap(), [0; 16]);
+            keys.write_message(CONFIRMATION, &[], &mut message).unwrap();
+            send(&mut near, &message).await.unwrap();
+            keys
+        };
+        let (old, new) = tokio::join!(old, respond(&mut far, &b, |_, _| None));
+        let (mut new, mut record, mut data) = (new.unwrap().keys.unwrap(), [7; 48], [0; 48]);
+        new.seal(&mut record).unwrap();
+        assert_eq!((old.read_message(1, &record, &mut data).unwrap(), &data[..32]), (32, &[7; 32][..]));
+        old.write_message(1, &[9; 32], &mut record).unwrap();
+        new.open(&mut record).unwrap();
+        assert_eq!(record[..32], [9; 32]);
     }
 
     #[tokio::test]

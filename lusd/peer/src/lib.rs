@@ -48,6 +48,7 @@ use crate::handshake::{Identity, IncomingPeer, Keys, Purpose};
 use crate::table::Table;
 
 pub mod ballots;
+mod cipher;
 mod evidence;
 mod faults;
 pub mod handshake;

@@ -6,35 +6,21 @@
 //!   length (4, little endian)  data and its tag (16)                      encrypted, each record with the next nonce
 //! ```
 
-use std::borrow::Cow;
 use std::io::{self, IoSlice};
-use std::net::{Ipv4Addr, TcpStream as StdTcpStream};
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
-use std::time::Duration;
 
 use lus_map::InstanceKey;
-use socket2::{SockRef, TcpKeepalive};
+use lusd_common::peer_socket::{LENGTH_BYTES, PeerSocket, RECORD_BYTES_MAX, RecordCipher, TAG_BYTES};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpStream;
 
 use crate::handshake::Keys;
 
-/// Maximum payload of a record (one frame of the stream) in bytes: the Noise message limit less the authentication tag,
-/// rounded down to a multiple of the disk block size.
-pub(super) const RECORD_BYTES_MAX: usize = 60 * 1024;
 /// Header size of a checksummed record: length and checksum.
 pub(super) const HEAD_BYTES: usize = 8;
-/// Size of the authentication tag of an encrypted record.
-const TAG_BYTES: usize = 16;
-/// Size of the length field, which is the whole header of an encrypted record.
-const LENGTH_BYTES: usize = 4;
 /// Maximum size of a record (one frame of the stream) on the wire.
 const WIRE_BYTES_MAX: usize = HEAD_BYTES + RECORD_BYTES_MAX + TAG_BYTES;
-/// Nonce of the first data record. Nonce 0 is used by the final handshake message.
-const FIRST_NONCE: u64 = 1;
-/// The idle time after which TCP probes the connection of a relay.
-const KEEPALIVE_TIME: Duration = Duration::from_secs(60);
 
 /// A connection to another daemon. Written data may stay buffered until the stream is flushed.
 #[derive(Debug)]
@@ -52,8 +38,6 @@ pub struct PeerStream<S = TcpStream> {
     /// The current outgoing record. The first `sent` bytes have been written.
     out: Vec<u8>,
     sent: usize,
-    nonce_in: u64,
-    nonce_out: u64,
 }
 
 impl<S> PeerStream<S> {
@@ -69,8 +53,6 @@ impl<S> PeerStream<S> {
             taken: 0,
             out: Vec::new(),
             sent: 0,
-            nonce_in: FIRST_NONCE,
-            nonce_out: FIRST_NONCE,
         }
     }
 
@@ -97,23 +79,22 @@ impl<S> PeerStream<S> {
         }
         let Some(record) = got.get(..head + len) else { return Ok(false) };
         let body = &record[head..];
-        match &self.keys {
+        let mut data = body.to_vec();
+        match &mut self.keys {
             None => {
                 let sum = u32::from_le_bytes([record[4], record[5], record[6], record[7]]);
                 if sum != checksum(length, body) {
                     return Err(bad("wrong checksum"));
                 }
-                self.data.clear();
-                self.data.extend_from_slice(body);
             }
             Some(keys) => {
-                self.data.resize(len, 0);
-                let plain = keys.read_message(self.nonce_in, body, &mut self.data);
-                let plain = plain.map_err(|_| bad("cannot decrypt a record"))?;
-                self.data.truncate(plain);
-                self.nonce_in += 1;
+                if len < TAG_BYTES || keys.open(&mut data).is_err() {
+                    return Err(bad("cannot decrypt a record"));
+                }
+                data.truncate(len - TAG_BYTES);
             }
         }
+        self.data = data;
         self.taken = 0;
         self.start += head + len;
         Ok(true)
@@ -124,72 +105,35 @@ impl<S> PeerStream<S> {
         self.out.clear();
         self.sent = 0;
         let len = bufs.iter().map(|buf| buf.len()).sum::<usize>().min(RECORD_BYTES_MAX);
-        let Some(first) = bufs.iter().find(|buf| !buf.is_empty()) else { return Ok(0) };
-        let Some(keys) = &self.keys else {
-            self.out.resize(HEAD_BYTES, 0);
-            for buf in bufs {
-                let room = HEAD_BYTES + len - self.out.len();
-                self.out.extend_from_slice(&buf[..buf.len().min(room)]);
-            }
-            let length = u32::try_from(len).expect("a record is short").to_le_bytes();
-            let sum = checksum(&length, &self.out[HEAD_BYTES..]);
-            self.out[..LENGTH_BYTES].copy_from_slice(&length);
-            self.out[LENGTH_BYTES..HEAD_BYTES].copy_from_slice(&sum.to_le_bytes());
-            return Ok(len);
-        };
-        // A relay writes one buffer at a time, which needs no copy.
-        let plain = match first.get(..len) {
-            Some(whole) => Cow::Borrowed(whole),
-            None => bufs.iter().flat_map(|buf| buf.iter().copied()).take(len).collect(),
-        };
-        self.out.resize(LENGTH_BYTES + len + TAG_BYTES, 0);
-        let sealed = keys.write_message(self.nonce_out, &plain, &mut self.out[LENGTH_BYTES..]);
-        let sealed = u32::try_from(sealed.map_err(io::Error::other)?).expect("a record is short");
-        self.nonce_out += 1;
-        self.out[..LENGTH_BYTES].copy_from_slice(&sealed.to_le_bytes());
+        if len == 0 {
+            return Ok(0);
+        }
+        let (head, tag) = if self.keys.is_some() { (LENGTH_BYTES, TAG_BYTES) } else { (HEAD_BYTES, 0) };
+        let length = u32::try_from(len + tag).expect("a record is short").to_le_bytes();
+        self.out.extend(length);
+        self.out.resize(head, 0);
+        for buf in bufs {
+            let room = head + len - self.out.len();
+            self.out.extend_from_slice(&buf[..buf.len().min(room)]);
+        }
+        self.out.resize(head + len + tag, 0);
+        let (header, body) = self.out.split_at_mut(head);
+        match &mut self.keys {
+            Some(keys) => keys.seal(body)?,
+            None => header[LENGTH_BYTES..].copy_from_slice(&checksum(&length, body).to_le_bytes()),
+        }
         Ok(len)
     }
 }
 
 impl PeerStream {
-    /// Converts the stream to a plain TCP socket, for a protocol that has its own checksums. For an encrypted stream
-    /// this is a loopback socket, and a task on the current runtime relays the data. Both ends must convert before they
-    /// send anything.
+    /// Takes the stream apart for a shard, whose protocol has its own checksums. Both ends must do so before they send anything.
     ///
     /// # Errors
-    /// If a socket cannot be created.
-    pub async fn into_tcp(self) -> io::Result<StdTcpStream> {
-        if self.keys.is_none() {
-            return self.inner.into_std();
-        }
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
-        let near = TcpStream::connect(listener.local_addr()?).await?;
-        near.set_nodelay(true)?;
-        let address = near.local_addr()?;
-        let far = loop {
-            let (far, from) = listener.accept().await?;
-            // Another local process may have connected to the loopback port, so accept only our own connection.
-            if from == address {
-                break far;
-            }
-        };
-        far.set_nodelay(true)?;
-        // The relay must end if the other daemon's node dies after the user's close.
-        SockRef::from(&self.inner).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE_TIME))?;
-        tokio::spawn(self.relay(far));
-        near.into_std()
-    }
-
-    /// Copies data in both directions. A forwarder takes a closed connection as proof that the owner has ended its
-    /// commands, so any other failure, such as a damaged record, leaves both ends silent until its user times out.
-    async fn relay(mut self, mut local: TcpStream) {
-        use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
-        let size = RECORD_BYTES_MAX;
-        let ended = tokio::io::copy_bidirectional_with_sizes(&mut self, &mut local, size, size).await;
-        if ended.is_err_and(|error| !matches!(error.kind(), BrokenPipe | ConnectionReset | UnexpectedEof)) {
-            // The user's close ends the copy, with or without an error.
-            let _ = tokio::io::copy(&mut local, &mut tokio::io::sink()).await;
-        }
+    /// The socket cannot leave its runtime.
+    pub fn into_socket(self) -> io::Result<PeerSocket> {
+        let cipher = self.keys.map(|cipher| Box::new(cipher) as Box<dyn RecordCipher>);
+        Ok(PeerSocket { stream: self.inner.into_std()?, cipher })
     }
 }
 

@@ -1,9 +1,11 @@
 //! Peer links between daemons that run on loopback and share a map.
 
+use std::io::IoSlice;
 use std::net::Ipv4Addr;
 
 use lus_map::change::daemon::{Register, register};
 use lus_map::{Change, Epoch, Origin, Timestamp, change};
+use lusd_tcp::stream::Stream;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use uuid::Uuid;
 
@@ -78,59 +80,91 @@ async fn daemons_connect_to_each_other_and_detect_that_one_has_shut_down() {
     assert_eq!(a.connectivity().borrow().connectivity.reach(&keys[1]), Reach::Connected);
 }
 
-/// A peer stream converts into a plain TCP connection, with and without encryption.
+/// Returns the two ends of a stream as shards have them.
+async fn shard_streams(secure: bool) -> (Stream, Stream) {
+    let identity = |id: &str| Identity {
+        me: InstanceKey { id: id.parse().unwrap(), up_from: Epoch(1) },
+        key: PeerKey::new([3; 32]),
+        secure,
+    };
+    let (a, b) = (identity("a"), identity("b"));
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+    let far = async {
+        let (mut stream, _) = listener.accept().await.unwrap();
+        let incoming = handshake::respond(&mut stream, &b, |_, _| None).await.unwrap();
+        PeerStream::new(stream, incoming.from, incoming.keys)
+    };
+    let (near, far) = tokio::join!(dial(&a, &b.me, listener.local_addr().unwrap(), Purpose::Stream), far);
+    let on_shard = |stream: PeerStream| Stream::from_peer(stream.into_socket().unwrap()).unwrap();
+    (on_shard(near.unwrap()), on_shard(far))
+}
+
+/// Reads at most `len` bytes. Returns none after a close.
+async fn read_some(stream: &Stream, len: usize) -> Vec<u8> {
+    let mut data = vec![0; len];
+    loop {
+        stream.readable().await.unwrap();
+        match stream.try_read_buf(&mut &mut data[..]) {
+            Ok(read) => return data[..read].to_vec(),
+            Err(error) => assert_eq!(error.kind(), std::io::ErrorKind::WouldBlock),
+        }
+    }
+}
+
 #[tokio::test]
-async fn peer_stream_converts_into_a_tcp_stream() {
+async fn stream_of_a_shard_delivers_its_bytes_and_its_close_through_a_full_socket() {
     for secure in [false, true] {
-        let identity = |id: &str| Identity {
-            me: InstanceKey { id: id.parse().unwrap(), up_from: Epoch(1) },
-            key: PeerKey::new([3; 32]),
-            secure,
+        let (near, far) = shard_streams(secure).await;
+        socket2::SockRef::from(near.tcp().unwrap()).set_send_buffer_size(100_000).unwrap();
+        let sent = Vec::from_iter((0..3_000_000u32).map(|n| (n.wrapping_mul(n) >> 7) as u8));
+        let lengths = || [1, 48, 61_439, 61_440, 61_441, 4096, 300_000].into_iter().cycle();
+        let write = async {
+            let (near, mut rest) = (near, &sent[..]);
+            for len in lengths() {
+                let mut piece = rest.split_off(..len.min(rest.len())).unwrap();
+                while !piece.is_empty() {
+                    near.writable().await.unwrap();
+                    let (first, second) = piece.split_at(piece.len() / 3);
+                    match near.try_write_vectored(&[first, &[], second].map(IoSlice::new)) {
+                        Ok(written) => piece = &piece[written..],
+                        Err(error) => assert_eq!(error.kind(), std::io::ErrorKind::WouldBlock),
+                    }
+                }
+                if rest.is_empty() {
+                    break;
+                }
+            }
         };
-        let (a, b) = (identity("a"), identity("b"));
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
-        let address = listener.local_addr().unwrap();
-        let far = async {
-            let (mut stream, _) = listener.accept().await.unwrap();
-            let incoming = handshake::respond(&mut stream, &b, |_, _| None).await.unwrap();
-            PeerStream::new(stream, incoming.from, incoming.keys).into_tcp().await.unwrap()
+        let read = async {
+            let mut got = Vec::new();
+            for len in lengths().skip(3) {
+                match read_some(&far, len).await {
+                    data if data.is_empty() => break,
+                    data => got.extend(data),
+                }
+            }
+            got
         };
-        let near =
-            async { dial(&a, &b.me, address, Purpose::Stream).await.unwrap().into_tcp().await.unwrap() };
-        let (near, far) = tokio::join!(near, far);
-        let (mut near, mut far) = (TcpStream::from_std(near).unwrap(), TcpStream::from_std(far).unwrap());
-        near.write_all(b"ping").await.unwrap();
-        far.read_exact(&mut [0; 4]).await.unwrap();
-        drop(far);
-        assert_eq!(near.read(&mut [0; 4]).await.unwrap(), 0, "the close propagates");
+        assert!(tokio::join!(write, read).1 == sent, "secure: {secure}");
     }
 }
 
 #[tokio::test]
 async fn damaged_record_of_an_encrypted_stream_does_not_look_like_a_close_by_the_peer() {
-    let identity = |id: &str| Identity {
-        me: InstanceKey { id: id.parse().unwrap(), up_from: Epoch(1) },
-        key: PeerKey::new([3; 32]),
-        secure: true,
-    };
-    let (a, b) = (identity("a"), identity("b"));
-    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
-    let address = listener.local_addr().unwrap();
-    let far = async {
-        let (mut stream, _) = listener.accept().await.unwrap();
-        handshake::respond(&mut stream, &b, |_, _| None).await.unwrap();
-        stream
-    };
-    let near = async { dial(&a, &b.me, address, Purpose::Stream).await.unwrap().into_tcp().await.unwrap() };
-    let (near, mut far) = tokio::join!(near, far);
-    let mut near = TcpStream::from_std(near).unwrap();
-    far.write_all(&[&32u32.to_le_bytes()[..], &[0; 32]].concat()).await.unwrap();
-    for end in [&mut near, &mut far] {
-        let read = tokio::time::timeout(std::time::Duration::from_millis(100), end.read(&mut [0; 4])).await;
-        assert!(read.is_err(), "{read:?}");
+    for length in [0u32, 32, u32::MAX] {
+        let (near, far) = shard_streams(true).await;
+        far.writable().await.unwrap();
+        far.try_write_vectored(&[IoSlice::new(b"intact")]).unwrap();
+        far.tcp().unwrap().try_write(&[&length.to_le_bytes()[..], &[0; 32]].concat()).unwrap();
+        assert_eq!(read_some(&near, 100).await, b"intact");
+        for end in [&near, &far] {
+            let read = tokio::time::timeout(std::time::Duration::from_millis(100), read_some(end, 4)).await;
+            assert!(read.is_err(), "{read:?}");
+            assert_eq!(near.try_write_vectored(&[IoSlice::new(b"unsent")]).unwrap(), 6);
+        }
+        drop(near);
+        assert!(read_some(&far, 4).await.is_empty(), "the close propagates");
     }
-    drop(near);
-    assert_eq!(far.read(&mut [0; 4]).await.unwrap(), 0, "the close propagates");
 }
 
 #[tokio::test]

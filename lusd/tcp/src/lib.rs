@@ -5,6 +5,7 @@ pub mod failure_limiter;
 pub mod listener;
 pub mod login_failures;
 pub mod round;
+pub mod sealed;
 pub mod send_limit;
 pub mod silence;
 pub mod stream;

@@ -1,4 +1,4 @@
-//! The byte stream of a connection: a TCP socket with or without TLS, or an in-memory stream in the simulation.
+//! The byte stream of a connection: a TCP socket with or without encryption, or an in-memory stream in the simulation.
 
 use std::cell::RefCell;
 use std::io::{self, IoSlice};
@@ -7,16 +7,19 @@ use std::net::{Shutdown, SocketAddr};
 use std::task::{Context, Poll};
 
 use bytes::BufMut;
+use lusd_common::peer_socket::PeerSocket;
 use socket2::SockRef;
 use tokio::net::TcpStream;
 
-use crate::{tcp_info, tls};
+use crate::{sealed, tcp_info, tls};
 
 /// A non-blocking byte stream. Methods behave and fail like those of [`TcpStream`] with the same name.
 #[derive(Debug)]
 pub enum Stream {
-    /// A socket, and its TLS session if it has one. This is the only variant in the product.
+    /// A socket, and its TLS session if it has one.
     Tcp(TcpStream, Option<Box<RefCell<tls::Session>>>),
+    /// An encrypted socket to another daemon.
+    Sealed(TcpStream, Box<RefCell<sealed::Session>>),
     /// One end of a simulated connection.
     #[cfg(feature = "simulation")]
     Simulated(Box<dyn SimulatedStream>),
@@ -40,7 +43,7 @@ pub trait SimulatedStream: std::fmt::Debug {
 macro_rules! either {
     ($self:ident, $stream:pat => $tcp:expr, $simulated:expr) => {
         match $self {
-            Stream::Tcp($stream, _) => $tcp,
+            Stream::Tcp($stream, _) | Stream::Sealed($stream, _) => $tcp,
             #[cfg(feature = "simulation")]
             Stream::Simulated($stream) => $simulated,
         }
@@ -54,12 +57,20 @@ impl Stream {
         TcpStream::from_std(stream).map(|socket| Self::Tcp(socket, None))
     }
 
+    /// Like [`from_std`](Self::from_std), for a socket that may be encrypted.
+    pub fn from_peer(PeerSocket { stream, cipher }: PeerSocket) -> io::Result<Self> {
+        let Some(cipher) = cipher else { return Self::from_std(stream) };
+        stream.set_nonblocking(true)?;
+        Ok(Self::Sealed(TcpStream::from_std(stream)?, Box::new(sealed::Session::new(cipher).into())))
+    }
+
     /// Sets the TLS session through which all further data passes, and returns the previous one.
     pub fn replace_tls(&mut self, session: Option<tls::Session>) -> Option<tls::Session> {
         match self {
             Self::Tcp(_, tls) => {
                 std::mem::replace(tls, session.map(|it| Box::new(it.into()))).map(|it| it.into_inner())
             }
+            Self::Sealed(..) => None,
             #[cfg(feature = "simulation")]
             Self::Simulated(_) => None,
         }
@@ -77,9 +88,11 @@ impl Stream {
         Some(tls.borrow().psk())
     }
 
-    /// Deregisters the socket, so that another thread can take it. A TLS session must be moved separately.
+    /// Deregisters the socket, so that another thread can take it. A TLS session must be moved separately. An encrypted
+    /// socket to another daemon cannot move.
     pub fn into_std(self) -> io::Result<std::net::TcpStream> {
-        either!(self, _stream => _stream.into_std(), Err(io::ErrorKind::Unsupported.into()))
+        let Self::Tcp(socket, _) = self else { return Err(io::ErrorKind::Unsupported.into()) };
+        socket.into_std()
     }
 
     /// Returns the socket, unless the stream is simulated.
@@ -100,8 +113,11 @@ impl Stream {
     /// Waits until a read may succeed.
     #[inline]
     pub async fn readable(&self) -> io::Result<()> {
-        if matches!(self, Self::Tcp(_, Some(tls)) if tls.borrow().has_input()) {
-            return Ok(());
+        match self {
+            Self::Tcp(_, Some(tls)) if tls.borrow().has_input() => return Ok(()),
+            Self::Sealed(_, session) if session.borrow().is_damaged() => return std::future::pending().await,
+            Self::Sealed(_, session) if session.borrow().has_input() => return Ok(()),
+            _ => {}
         }
         either!(self, stream => stream.readable().await, std::future::poll_fn(|cx| stream.poll_readable(cx).map(Ok)).await)
     }
@@ -118,14 +134,20 @@ impl Stream {
         if let Self::Tcp(socket, Some(tls)) = self {
             return tls.borrow_mut().read(socket, buf);
         }
+        if let Self::Sealed(socket, session) = self {
+            return session.borrow_mut().read(socket, buf);
+        }
         either!(self, stream => stream.try_read_buf(buf), stream.try_read_buf(buf))
     }
 
-    /// Writes as much as the send buffer takes. With TLS, the call after `WouldBlock` must begin with the same data.
+    /// Writes as much as the send buffer takes. With encryption, the call after `WouldBlock` must begin with the same data.
     #[inline]
     pub fn try_write_vectored(&self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
         if let Self::Tcp(socket, Some(tls)) = self {
             return tls.borrow_mut().write(socket, slices);
+        }
+        if let Self::Sealed(socket, session) = self {
+            return session.borrow_mut().write(socket, slices);
         }
         either!(self, stream => stream.try_write_vectored(slices), stream.try_write_vectored(slices))
     }

@@ -134,9 +134,15 @@ impl PeerRouter for TestRouter {
             }
             service.block.send_to_shard(
                 0,
-                Box::new(Accepted { service: service.iscsi.clone(), stream, replay: None, via: Some(via) }),
+                Box::new(Accepted {
+                    service: service.iscsi.clone(),
+                    stream,
+                    cipher: None,
+                    replay: None,
+                    via: Some(via),
+                }),
             );
-            Ok(near)
+            Ok(lusd_common::peer_socket::PeerSocket { stream: near, cipher: None })
         })
     }
 

@@ -62,6 +62,7 @@ fn gateway(iscsi: lusd_iscsi::Config) -> SocketAddr {
             runtime.block_on(shard.accept(Box::new(Accepted {
                 service: service.iscsi.clone(),
                 stream,
+                cipher: None,
                 replay: None,
                 via: None,
             })));

@@ -13,9 +13,9 @@ impl Connection {
         let (received, sent) = replay_log.unwrap_or_default();
         let replay = Some(LoginReplay { seed, received, sent });
         match stream.into_std() {
-            Ok(stream) => {
-                shard.service.send_to_shard(index, Box::new(Accepted { service, stream, replay, via }))
-            }
+            Ok(stream) => shard
+                .service
+                .send_to_shard(index, Box::new(Accepted { service, stream, cipher: None, replay, via })),
             Err(err) => warn!(%err, "cannot move a connection to its session's shard; connection closed"),
         }
         tasks.sessions.socket_closed();

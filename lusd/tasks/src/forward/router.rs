@@ -1,15 +1,15 @@
 //! The interface through which a forwarder finds and reaches other daemons. The control plane implements it.
 
 use std::io;
-use std::net::TcpStream;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use lus_map::{InstanceKey, LuId};
+use lusd_common::peer_socket::PeerSocket;
 
 /// Resolves to a connection to a peer daemon that is ready for an iSCSI login.
-pub type Connecting = Pin<Box<dyn Future<Output = io::Result<TcpStream>> + Send>>;
+pub type Connecting = Pin<Box<dyn Future<Output = io::Result<PeerSocket>> + Send>>;
 
 /// Locates peer daemons and connects to them.
 pub trait PeerRouter: Send + Sync {
