@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use lus_map::sessions::LiveHost;
-use lus_map::{Change, InstanceKey, Iqn, Login, LuName, LusMap, Origin, Refusal};
+use lus_map::{Change, FloatingPortal, InstanceKey, Iqn, Login, LuName, LusMap, Origin, Refusal};
 use lusd_ceph::Errno;
 
 use crate::access::auth::{HostAuth, TargetAuth};
@@ -290,14 +290,17 @@ pub(crate) async fn preview(session: &Session, before: &LusMap, after: &LusMap) 
     losses::describe(before, after, &connected(session, before, Scope::All).await, None, true)
 }
 
-/// Returns the hosts that are logged in at a daemon that is down. Such a host keeps its disks, and queues its writes.
+/// Returns the hosts that are logged in at a daemon that is down, or at a floating portal without a holder. Such a host keeps its disks, and queues its writes.
 async fn waiting_hosts(session: &Session, map: &LusMap) -> Vec<LiveHost> {
-    let is_serving = map.daemons().any(|daemon| daemon.state.is_up());
+    let lacks_holder = |portal: &FloatingPortal| {
+        let holder = portal.holder.as_ref().and_then(|holder| map.instance(&holder.id, holder.up_from));
+        holder.is_none_or(|daemon| !daemon.state.is_up())
+    };
     let waits = |login: &&Login| match login.floating_portal() {
-        Some(_) => !is_serving,
+        Some(ip) => map.floating_portal(ip).is_some_and(lacks_holder),
         None => map.daemon(&login.daemon).is_some_and(|daemon| !daemon.state.is_up()),
     };
-    if is_serving && map.daemons().all(|daemon| daemon.state.is_up()) {
+    if map.daemons().all(|daemon| daemon.state.is_up()) && !map.floating_portals().any(lacks_holder) {
         return Vec::new();
     }
     let targets = Vec::from_iter(map.targets().map(|target| target.iqn.clone()));

@@ -105,7 +105,10 @@ pub(super) async fn group(
         }
         "remove" => {
             for disk in &disks {
-                crate::lu::check_unmap_lasts(session, disk).await?;
+                crate::lu::check_unmap_lasts(session, disk).await.map_err(|mut failure| {
+                    failure.message += "; nothing was removed, so repeat the request without that disk";
+                    failure
+                })?;
             }
             let (messages, hosts) = remove_in_batches(session, group, hosts, LunsOnLeave::Keep).await?;
             let part = |map: &LusMap, origin: &Origin| {

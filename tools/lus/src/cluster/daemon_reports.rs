@@ -94,7 +94,7 @@ pub(crate) async fn newest_epoch_of_pool(session: &Session) -> Option<Epoch> {
     newest_epoch_in(&session.mgr_command("service status").await?, session.lus_pool())
 }
 
-fn newest_epoch_in(status: &Value, pool: &str) -> Option<Epoch> {
+pub(crate) fn newest_epoch_in(status: &Value, pool: &str) -> Option<Epoch> {
     let of_pool = daemons_of(status).filter(|(_, entry)| entry["status"][POOL_KEY].as_str() == Some(pool));
     of_pool.filter_map(|(_, entry)| entry["status"][EPOCH_KEY].as_str()?.parse().ok()).map(Epoch).max()
 }

@@ -52,10 +52,9 @@ pub(super) async fn single(session: &Session, name: &LuName, snapshot: &str, rea
         writers::require_none(session, &disk.map, &[disk.lu.id], &hosts).await?;
     } else if !hosts.is_empty() && !has_begun(session, &disk).await? {
         let why = format!(
-            "logical unit {name} is released, so these hosts may have queued writes: {}; nothing was changed. Unmap the \
-             disk, or first: {}",
-            format_hosts(&hosts),
-            command!("lus lu reacquire {}", name)
+            "logical unit {name} is released, so these hosts may have queued writes: {}; nothing was changed. Log them out, \
+             or unmap the disk",
+            format_hosts(&hosts)
         );
         return Err(Failure::new(Errno::EBUSY, why));
     }

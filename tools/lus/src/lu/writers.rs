@@ -30,13 +30,7 @@ pub(super) async fn require_none(
     lus: &[LuId],
     hosts: &BTreeSet<String>,
 ) -> Result<()> {
-    if let Some(host) = impact::pathless_names(session, map).await.intersection(hosts).next() {
-        let why = format!(
-            "host {host} waits for a daemon that is down, and may have queued writes; nothing was changed. Start that \
-             daemon, or unmap the disk"
-        );
-        return Err(Failure::new(Errno::EAGAIN, why));
-    }
+    require_paths(session, hosts).await?;
     print_stderr(format_args!("checking for {SAMPLES} s that no host writes"));
     // The first report covers the time before the command.
     session.store().query_activity().await?;
@@ -63,7 +57,18 @@ pub(super) async fn require_none(
             }
         }
     }
-    Ok(())
+    // A daemon that has died meanwhile leaves no gap in the reports.
+    require_paths(session, hosts).await
+}
+
+async fn require_paths(session: &Session, hosts: &BTreeSet<String>) -> Result<()> {
+    let pathless = impact::pathless_names(session, &*session.map().await?).await;
+    let Some(host) = pathless.intersection(hosts).next() else { return Ok(()) };
+    let why = format!(
+        "host {host} waits for a daemon that is down, and may have queued writes; nothing was changed. Start that daemon, or \
+         unmap the disk. If the host is gone for good, use lus host forget"
+    );
+    Err(Failure::new(Errno::EAGAIN, why))
 }
 
 fn writer(report: &LoadReport, lu: &LuId) -> Option<String> {

@@ -69,7 +69,7 @@ impl DaemonCopy {
         mut reported: Option<Epoch>,
         risks: &mut Findings<'_>,
     ) -> Option<Self> {
-        let deadline = Instant::now() + REPORT_LIFETIME;
+        let (deadline, mut has_waited) = (Instant::now() + REPORT_LIFETIME, false);
         loop {
             let copy = Self::find(session, Some(backup), reported).await;
             if reported <= Some(copy.as_ref().map_or(backup.map(), |copy| &copy.map).epoch()) {
@@ -81,10 +81,15 @@ impl DaemonCopy {
                 risks.add(Risk::WiderAccess, Failure::new(Errno::EPERM, why));
                 return copy;
             }
-            print_stderr(
-                "waiting until a daemon with a newer map stores it, or the manager drops that daemon",
-            );
-            reported = daemon_reports::newest_epoch_of_pool(session).await;
+            if !std::mem::replace(&mut has_waited, true) {
+                print_stderr(
+                    "waiting until a daemon with a newer map stores it, or the manager drops that daemon",
+                );
+            }
+            sleep(UNREPORTED_WAIT).await;
+            if let Some(status) = session.mgr_command("service status").await {
+                reported = daemon_reports::newest_epoch_in(&status, session.lus_pool());
+            }
         }
     }
 
