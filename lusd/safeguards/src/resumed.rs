@@ -6,9 +6,9 @@
 //!
 //! * The owner follows which rbd-mirror has the image open. If another one appears before the first was seen to finish or
 //!   to stop, the owner [marks](crate::resync) the image.
-//! * A mark reaches the copy only with a later snapshot, which the owner [takes](send_marks) at once. rbd-mirror then goes from
-//!   the resumed transfer straight to that one. If the owner is gone, that takes longer. So the owner also sends [the time](WATCHED_KEY) before which no
-//!   transfer was cut off, and a promotion doubts a copy that a new rbd-mirror has taken over since then.
+//! * A mark reaches the copy only with a later snapshot, so the owner [takes](send_marks) one at once.
+//! * The owner may be gone by then. Each snapshot therefore carries [the time](WATCHED_KEY) before which no transfer was cut
+//!   off, and a promotion doubts a copy that a new rbd-mirror has taken over since then.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
