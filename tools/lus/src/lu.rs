@@ -56,7 +56,7 @@ pub(crate) use release::found_in;
 pub(crate) use renames::{Intent, Renames, follow_renames};
 pub(crate) use rm::remove_unmapped;
 pub(crate) use shape::Shape;
-pub(crate) use trash::check_unmap_lasts;
+pub(crate) use trash::{check_unmap_lasts, prune_trashed_mappings};
 
 use clap::Subcommand;
 use lus_map::{DaemonId, LuName, change};

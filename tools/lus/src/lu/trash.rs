@@ -6,6 +6,7 @@
 mod mappings;
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use lus_map::change::lu::FoundImage;
 use lus_map::{Backend, Change, LuName, LusMap, Origin, Refusal, advice, change, command};
@@ -19,6 +20,9 @@ use crate::cli::error::{Failure, Result, trash_hint};
 use crate::cli::output::{Reply, first_few};
 use crate::cluster::image;
 use crate::cluster::session::Session;
+
+/// How long a prune waits for the image of one disk, after which its pool counts as unresponsive.
+const PRUNE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Unmaps an LU and moves its image to the trash.
 ///
@@ -131,6 +135,47 @@ pub(crate) async fn check_unmap_lasts(session: &Session, name: &LuName) -> Resul
         "{name} is in the trash, and a restore brings its mappings back; to restore it without any: {restore}"
     );
     Err(Failure::new(Errno::EBUSY, why))
+}
+
+/// Drops the mappings that the disks in the trash would get back, because no spec can list them. Returns a message for each
+/// such disk, and a failure for each disk or pool that could not be changed.
+pub(crate) async fn prune_trashed_mappings(
+    session: &Session,
+    map: &LusMap,
+    dry_run: bool,
+) -> (Vec<String>, Vec<Failure>) {
+    let (mut notes, mut failures, mut silent_pools) = (Vec::new(), Vec::new(), BTreeSet::new());
+    for lu in map.lus().filter(|lu| lu.trashed.is_some() && map.meta().is_enabled()) {
+        let Backend::Rbd { image: spec, image_id } = &lu.backend else { continue };
+        if silent_pools.contains(spec.pool()) {
+            continue;
+        }
+        let prune = async {
+            let pool = image::pool_of(&session.cluster, lu, spec).await?;
+            let (saved, _) = mappings::read(&pool, image_id, (map, lu)).await?;
+            if !dry_run && !saved.is_empty() {
+                mappings::store(&pool, image_id, (map, lu), &[]).await?;
+            }
+            Ok(saved)
+        };
+        let pruned = tokio::time::timeout(PRUNE_TIMEOUT, prune).await.unwrap_or_else(|_| {
+            silent_pools.insert(spec.pool());
+            Err(super::create::declared::unresponsive(spec))
+        });
+        match pruned {
+            Ok(saved) if saved.is_empty() => {}
+            Ok(saved) => notes.push(format!(
+                "{spec} is in the trash, and after --prune a restore no longer maps it as {}",
+                first_few(saved.iter().map(mappings::Mapping::describe))
+            )),
+            Err(failure) if failure.errno == Errno::ENOENT => {}
+            Err(failure) => failures.push(Failure::new(
+                failure.errno,
+                format!("{spec} is in the trash, and a restore may still map it: {}", failure.message),
+            )),
+        }
+    }
+    (notes, failures)
 }
 
 /// Restores an LU's image from the trash and serves the LU again, with its mappings unless it is to stay `unmapped`.

@@ -84,6 +84,19 @@ fn restore_brings_back_each_mapping_whose_host_or_group_remains() {
     assert_eq!(luns(), [40]);
     run_all(&f, &format!("{trash}; {restore} --unmapped; {restore}; {trash}; {restore}"));
     assert_eq!(luns(), [0; 0]);
+
+    let folder = tempfile::tempdir().unwrap();
+    let spec = folder.path().join("spec.yaml");
+    run_all(&f, &format!("lun map iqn.t {disk} --lun 9"));
+    for (options, left) in [("", &[9][..]), ("--prune --dry-run", &[9]), ("--prune", &[])] {
+        run_all(&f, &trash);
+        std::fs::write(&spec, f.lus("export").data()).unwrap();
+        let said = f.lus(&format!("apply -i {} {options}", spec.display()));
+        said.data();
+        assert_eq!(said.stderr.contains("no longer maps it as LUN 9"), !options.is_empty(), "{said:?}");
+        run_all(&f, &restore);
+        assert_eq!(luns(), left, "{options}");
+    }
     run_all(&f, &format!("lu rm {disk} {other} --yes-i-really-mean-it"));
 }
 

@@ -31,7 +31,7 @@ use crate::config::login_reports::await_responsive_daemons;
 use crate::config::progress::Progress;
 use crate::lu::create::declared::{self, Images};
 use crate::lu::create::layout;
-use crate::lu::{Intent, Renames};
+use crate::lu::{Intent, Renames, prune_trashed_mappings};
 
 const LOCK_NOTE: &str = "those secrets are random, so their hosts cannot log in until you run 'auth set' or 'auth rm' of lus host or lus target";
 
@@ -189,7 +189,13 @@ impl ApplyArgs {
                 )
             })?;
         }
-        let reply = self.reply(&differences, notes, &risks);
+        let (pruned, failures) = match self.prune {
+            // A disk may have taken its mappings to the trash since the plan was made.
+            true => prune_trashed_mappings(session, &*map_or_empty(session).await?, self.dry_run).await,
+            false => Default::default(),
+        };
+        notes.extend(pruned);
+        let reply = failures.into_iter().fold(self.reply(&differences, notes, &risks), Reply::with_failure);
         Ok(match unanswered {
             Some(failure) => reply.with_failure(Failure::new(
                 failure.errno,
