@@ -1,6 +1,6 @@
 //! Current I/O load per host and LU, as reported by a daemon to `lus top`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::AddAssign;
 
 use serde::{Deserialize, Serialize};
@@ -28,6 +28,9 @@ pub struct LoadReport {
     /// The IDs of the LUs to which the omitted pairs have written.
     #[serde(default)]
     pub more_written: BTreeSet<String>,
+    /// A host for the ID of each LU on which a change has been waiting, or was refused.
+    #[serde(default)]
+    pub unfinished_changes: BTreeMap<String, String>,
     /// The busiest thread of each kind.
     #[serde(default)]
     pub threads: Vec<ThreadLoad>,

@@ -5,3 +5,4 @@ pub mod io;
 pub mod op_tracker;
 pub mod registry;
 pub mod scratch;
+pub mod unfinished;

@@ -103,6 +103,7 @@ impl Tasks {
             paused_since: None,
             request_limit: request_limit::RequestLimit::default(),
             next_scan: now,
+            next_search: now,
             next_report: None,
         };
         // Ignoring the error is safe: if the host lost access after its login was granted, the next reload of the LUNs
@@ -207,6 +208,9 @@ impl Tasks {
         }
         self.check_resets(cx);
         self.supervise_waits(cx);
+        if self.next_search <= cx.now {
+            self.record_slow_changes(cx.service, cx.now);
+        }
         if !self.jobs.queued_changes.is_empty() {
             self.renew_queued_changes(cx);
         }

@@ -26,6 +26,7 @@ use parking_lot::{Mutex, MutexGuard};
 use super::errors::Errors;
 use super::io::{IoStats, Kind, SENSE_KEYS, Sums};
 use super::scratch::ScratchDisks;
+use super::unfinished::UnfinishedChanges;
 use crate::lu::Unit;
 
 /// Maximum number of hosts, and of LUs, that get their own label in the metrics.
@@ -53,6 +54,8 @@ struct ShardCounters {
 pub struct StatsRegistry {
     /// The commands for the scratch disks of `lus host test`.
     pub scratch_disks: ScratchDisks,
+    /// The changes that a rollback must know of, although they have not completed.
+    pub unfinished_changes: UnfinishedChanges,
     state: Mutex<RegistryState>,
     shards: Box<[ShardCounters]>,
     moves: AtomicU64,
@@ -221,6 +224,7 @@ impl StatsRegistry {
         let shards = (0..shards).map(|_| ShardCounters::default()).collect();
         Self {
             scratch_disks: ScratchDisks::default(),
+            unfinished_changes: UnfinishedChanges::default(),
             state: Mutex::default(),
             shards,
             moves: AtomicU64::new(0),
@@ -277,6 +281,7 @@ impl StatsRegistry {
         let pairs = state.pairs();
         let before = state.last_sample.take().filter(|_| age.is_some_and(|age| age <= SAMPLE_AGE_MAX));
         let mut response = LoadReport { daemon: daemon.to_owned(), ..LoadReport::default() };
+        response.unfinished_changes = self.unfinished_changes.take();
         if let (Some(before), Some(age)) = (before, age) {
             response.ms = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
             let rows = pairs.iter().filter_map(|pair| {

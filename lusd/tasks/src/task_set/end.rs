@@ -70,6 +70,9 @@ impl Tasks {
     ) {
         let unit = task.map(|task| &*task.unit);
         let observed = task.filter(|_| self.luns.has_scratch_disk);
+        if let Some(task) = task.filter(|_| !end.is_good()) {
+            self.record_unfinished(task, cx.service);
+        }
         let reason = match end {
             End::Refused(Refusal::Moved) if self.nexus.returns_commands() => None,
             End::Refused(reason) => Some(reason),

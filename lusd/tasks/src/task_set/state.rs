@@ -34,6 +34,8 @@ pub struct Tasks {
     pub(super) paused_since: Option<Instant>,
     /// When the waiting tasks are next scanned.
     pub(super) next_scan: Instant,
+    /// When the outstanding tasks are next searched for slow changes.
+    pub(super) next_search: Instant,
     /// When the owners of forwarded changes are next told that the host still answers. `None` without forwarded tasks.
     pub(super) next_report: Option<Instant>,
 }

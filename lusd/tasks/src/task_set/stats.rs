@@ -10,8 +10,32 @@ use lusd_common::clock;
 use lusd_scsi::Lun;
 
 use super::luns::LunTable;
+use super::state::Tasks;
 use super::task::{Operation, Task};
 use crate::service::TaskService;
+
+/// A change counts as slow after this time. Twice this must fit between two load reports.
+const SLOW_CHANGE: Duration = Duration::from_millis(250);
+
+impl Tasks {
+    /// Records the changes that have been outstanding for a while, whatever they wait for.
+    #[cold]
+    pub(super) fn record_slow_changes(&mut self, service: &TaskService, now: Instant) {
+        self.next_search = now + SLOW_CHANGE;
+        for (task, _) in self.table.iter().filter(|(task, _)| task.stamp.accepted + SLOW_CHANGE <= now) {
+            self.record_unfinished(task, service);
+        }
+    }
+
+    /// Records a task that is slow or has failed, if it is a change that its host may repeat with success.
+    #[cold]
+    pub(super) fn record_unfinished(&self, task: &Task, service: &TaskService) {
+        let may_write = !self.luns.is_protected(task.lun) || task.unit.is_out_of_service();
+        if may_write && lusd_scsi::writes_medium(&task.cdb) {
+            service.block.stats.unfinished_changes.record(task.unit.id, &self.nexus.initiator().name);
+        }
+    }
+}
 
 /// A completed command whose response has not been sent yet.
 struct UnsentResponse {

@@ -48,9 +48,7 @@ pub(super) async fn single(session: &Session, name: &LuName, snapshot: &str, rea
     }
     preflight(session, &disk).await?;
     require_room(session, std::slice::from_ref(&disk), snapshot).await?;
-    if !hosts.is_empty() && !disk.lu.released {
-        writers::require_none(session, &disk.map, &[disk.lu.id], &hosts).await?;
-    } else if !hosts.is_empty() && !has_begun(session, &disk).await? {
+    if !hosts.is_empty() && disk.lu.released && !has_begun(session, &disk).await? {
         let why = format!(
             "logical unit {name} is released, so these hosts may have queued writes: {}; nothing was changed. Log them out, \
              or unmap the disk",
@@ -58,6 +56,7 @@ pub(super) async fn single(session: &Session, name: &LuName, snapshot: &str, rea
         );
         return Err(Failure::new(Errno::EBUSY, why));
     }
+    writers::require_none(session, &disk.map, &[disk.lu.id], &hosts).await?;
     disk.drop_copy(session, Cause::Rollback).await?;
     let again = command!("lus lu snap rollback {} {} --yes-i-really-mean-it", name, snapshot);
     let stays = |errno, why: &str| {
@@ -142,9 +141,7 @@ pub(super) async fn group(
         require_room(session, together, &image_snapshot).await?;
     }
     require_claimed(session, &map, &group)?;
-    if !hosts.is_empty() && group.rollback.is_none() {
-        writers::require_none(session, &map, &set.members, &hosts).await?;
-    }
+    writers::require_none(session, &map, &set.members, &hosts).await?;
     // A refusal should come before any member has lost its copy.
     for disk in &disks {
         disk.until_transfer_ends().await?;

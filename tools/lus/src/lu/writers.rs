@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use lus_map::activity::LoadReport;
-use lus_map::{LuId, LusMap};
+use lus_map::{DaemonId, LuId, LusMap};
 use lusd_ceph::Errno;
 use tokio::time::sleep;
 
@@ -23,13 +23,16 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// Watches `lus`, which the logged-in `hosts` know, for some seconds.
 ///
 /// # Errors
-/// EBUSY as soon as a host writes to one of them; EAGAIN if a daemon does not answer, or a host has no path.
+/// EBUSY as soon as a host writes to one of them, or tries to; EAGAIN if a daemon does not answer, or a host has no path.
 pub(super) async fn require_none(
     session: &Session,
     map: &LusMap,
     lus: &[LuId],
     hosts: &BTreeSet<String>,
 ) -> Result<()> {
+    if hosts.is_empty() {
+        return Ok(());
+    }
     require_paths(session, hosts).await?;
     print_stderr(format_args!("checking for {SAMPLES} s that no host writes"));
     // The first report covers the time before the command.
@@ -38,7 +41,11 @@ pub(super) async fn require_none(
     while quiet < SAMPLES {
         sleep(INTERVAL).await;
         let activity = session.store().query_activity().await?;
-        let is_missed = activity.missing + activity.unsupported > 0;
+        // A daemon that was killed stays up in the map until another one marks it down.
+        let has_report =
+            |id: &DaemonId| activity.daemons.iter().any(|it| it.daemon == id.as_str() && it.ms > 0);
+        let is_missed = activity.missing + activity.unsupported > 0
+            || session.map().await?.daemons().any(|daemon| daemon.state.is_up() && !has_report(&daemon.id));
         // The report that was late may have had a write.
         (quiet, misses) = if is_missed { (0, misses + 1) } else { (quiet + 1, misses) };
         if misses == MAX_MISSES {
@@ -73,11 +80,12 @@ async fn require_paths(session: &Session, hosts: &BTreeSet<String>) -> Result<()
 
 fn writer(report: &LoadReport, lu: &LuId) -> Option<String> {
     let id = lu.to_string();
-    let named = report.rows.iter().find(|row| row.id == id && row.load.has_changes());
+    let row = report.rows.iter().find(|row| row.id == id && row.load.has_changes());
+    let named = row.map(|row| &row.host).or(report.unfinished_changes.get(&id));
     // A daemon of version 1.0.0-rc.1 does not say to which disks the omitted rows write.
     let is_omitted =
         report.rest.has_changes() && (report.more_written.is_empty() || report.more_written.contains(&id));
-    named.map(|row| format!("host {}", row.host)).or(is_omitted.then(|| "a host".to_owned()))
+    named.map(|host| format!("host {host}")).or(is_omitted.then(|| "a host".to_owned()))
 }
 
 #[cfg(test)]
