@@ -13,7 +13,7 @@ use lus_spec::plan::{Disks, NewDisk};
 use lus_spec::{ImageFacts, Spellings, exact_size};
 use lusd_ceph::{Errno, Image, ImageLocation, Pool, ReadOp};
 
-use super::provenance::Provenance;
+use super::provenance::{self, Provenance};
 use super::{is_empty_image, layout, validate_image, wait_for_release};
 use crate::cli::error::{Failure, Kind, Result};
 use crate::cli::options::Really;
@@ -256,8 +256,10 @@ impl<'a> Images<'a> {
         {
             wait_for_release(self.session, id, spec).await?;
         }
-        found.has_old_data =
-            disk.size.is_some() && !has_identity(disk) && !is_empty_image(&pool, spec, &image_id).await?;
+        found.has_old_data = disk.size.is_some()
+            && disk.image.is_none()
+            && !provenance::has_had_identity(disk, &pool, &image_id).await?
+            && !is_empty_image(&pool, spec, &image_id).await?;
         found.new = new(&identity, &image_id, format!("existing image of {}", exact_size(size)));
         Ok(Inspected { image: Some(self.read_facts(&pool, &image_id).await?), ..found })
     }

@@ -265,6 +265,12 @@ fn keys_of(disk: &Disk) -> Vec<Key> {
     disk.id.into_iter().chain(disk.uuid.map(LuId)).map(Key::Id).chain(wwn.map(Key::Wwn)).collect()
 }
 
+/// Whether the image, or the one that it was copied from, has had the id, UUID or WWN of `disk`.
+pub(super) async fn has_had_identity(disk: &Disk, pool: &Pool, image_id: &str) -> Result<bool> {
+    let keys = keys_of(disk);
+    Ok(!keys.is_empty() && tags(pool, image_id).await?.iter().any(|(key, _)| keys.contains(key)))
+}
+
 /// The identities that an image's metadata names.
 async fn tags(pool: &Pool, image_id: &str) -> Result<Vec<(Key, Tag)>> {
     let metadata = match pool.image_header(image_id, &[former::KEY, LU_ID_KEY]).await {
