@@ -28,7 +28,7 @@ pub use self::entry::{Disk, Entry};
 pub use self::hidden::{hidden_disk_settings, hidden_settings};
 pub use self::reinstate::{Reinstatement, is_returning_limit, reinstate, returning_key, with_limits};
 pub use self::remembered::{REMEMBERED_BYTES_MAX, REMEMBERED_MAX, REMEMBERED_OBJECT, Remembered, Removal};
-pub use self::revocation::{DiskLoss, revoked_lus};
+pub use self::revocation::{DiskLoss, narrowed_lus, revoked_lus};
 pub use self::rules::{Restriction, Rules};
 pub use self::widening::{Ended, Widening, ended, widenings};
 use crate::map::LusMap;

@@ -14,6 +14,24 @@ use crate::value::id::{Iqn, LuId};
 /// `lus` uses this to decide whether the daemons must confirm a change, and a daemon to decide which commands in flight it
 /// must wait for. Reporting too much only costs that wait. Daemons call this for each epoch, so it starts from `diff`.
 pub fn revoked_lus(before: &LusMap, after: &LusMap, diff: &MapDiff) -> Option<BTreeSet<LuId>> {
+    let narrowed = narrowed_lus(before, after, diff);
+    let is_narrowed = narrowed.is_some() || !diff.portals.removed.is_empty();
+    let mut lus = narrowed.unwrap_or_default();
+    if !diff.portals.removed.is_empty() {
+        lus.extend(before.all_luns().map(|it| it.lu));
+    }
+    for key in diff.luns.keys() {
+        let live = |map: &LusMap| map.luns.get(key).filter(|it| it.gone.is_none()).map(|it| it.lu);
+        lus.extend(live(before).filter(|lu| live(after) != Some(*lu)));
+    }
+    let released = diff.lus.changed.iter().filter(|(_, old, new)| new.released && !old.released);
+    lus.extend(released.map(|(id, ..)| id));
+    lus.extend(diff.lus.keys().filter(|id| after.lu(id).is_none()));
+    (is_narrowed || !lus.is_empty()).then_some(lus)
+}
+
+/// The part of [`revoked_lus`] that stays mapped and served: a host, group or target is removed, or a rule denies more.
+pub fn narrowed_lus(before: &LusMap, after: &LusMap, diff: &MapDiff) -> Option<BTreeSet<LuId>> {
     let maps = [before, after];
     let targets =
         diff.targets.keys().filter(|it| narrows(maps.map(|map| map.target(it).map(Rules::of_target))));
@@ -37,18 +55,19 @@ pub fn revoked_lus(before: &LusMap, after: &LusMap, diff: &MapDiff) -> Option<BT
         };
         lus.extend(before.luns(target).filter(is_seen).map(|it| it.lu));
     }
-    if !diff.portals.removed.is_empty() {
-        lus.extend(before.all_luns().map(|it| it.lu));
-    }
     for key in diff.luns.keys() {
         let Some(lu) = before.luns.get(key).map(|it| it.lu) else { continue };
         let mappings = maps.map(|map| map.luns.get(key).filter(|it| it.gone.is_none() && it.lu == lu));
-        lus.extend(narrows(mappings.map(|it| it.map(|it| Rules::of_mapping(it)))).then_some(lu));
+        let rules = mappings.map(|it| it.map(|it| Rules::of_mapping(it)));
+        lus.extend((rules[1].is_some() && narrows(rules)).then_some(lu));
     }
-    let released = diff.lus.changed.iter().filter(|(_, old, new)| new.released && !old.released);
-    lus.extend(released.map(|(id, ..)| id));
-    lus.extend(diff.lus.keys().filter(|id| narrows(maps.map(|map| map.lu(id).map(Rules::of_disk)))));
-    (!lus.is_empty() || !sessions.is_empty() || !diff.portals.removed.is_empty()).then_some(lus)
+    let disks = diff
+        .lus
+        .changed
+        .iter()
+        .filter(|(_, old, new)| narrows([old, new].map(|it| Some(Rules::of_disk(it)))));
+    lus.extend(disks.map(|(id, ..)| id));
+    (!lus.is_empty() || !sessions.is_empty()).then_some(lus)
 }
 
 /// Whether an entry goes away, or rejects a request that it has passed.

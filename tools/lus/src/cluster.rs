@@ -11,6 +11,7 @@ pub(crate) mod image;
 pub(crate) mod mirror;
 pub(crate) mod pool_timeout;
 pub(crate) mod protection;
+pub(crate) mod revocations;
 pub(crate) mod session;
 pub(crate) mod state;
 pub(crate) mod stored_chap;

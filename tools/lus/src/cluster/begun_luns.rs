@@ -14,8 +14,8 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::caps::PoolNames;
-use super::ended_luns;
 use super::session::Session;
+use super::{ended_luns, revocations};
 use crate::cli::error::{Failure, Result};
 use crate::cli::output::count;
 
@@ -55,7 +55,7 @@ pub(crate) async fn write(session: &Session, map: &LusMap, mappings: Vec<&LunMap
 }
 
 /// Opens the default namespace of a pool, which outlives the RBD namespaces.
-async fn open(cluster: &Cluster, id: Option<u64>, name: &str) -> Result<Pool> {
+pub(super) async fn open(cluster: &Cluster, id: Option<u64>, name: &str) -> Result<Pool> {
     Ok(match id.and_then(|id| i64::try_from(id).ok()) {
         Some(id) => cluster.pool_by_id(id, None).await?,
         None => cluster.pool(name, None).await?,
@@ -68,10 +68,21 @@ async fn write_in(session: &Session, pool_id: Option<u64>, name: &str, notes: &N
     let later = |key: &str, found: Option<BeginNote>| {
         found.filter(|found| found.since.follows(notes[key].since)).or_else(|| Some(notes[key].clone()))
     };
-    match ended_luns::update(&pool, &object, &keys, BeginNote::parse, later).await {
+    update(&pool, &object, &keys, BeginNote::parse, later).await
+}
+
+/// Like [`ended_luns::update`], but creates a missing object.
+pub(super) async fn update<N: Clone + PartialEq + ToString>(
+    pool: &Pool,
+    object: &str,
+    keys: &[String],
+    parse: fn(&[u8]) -> Option<N>,
+    change: impl Fn(&str, Option<N>) -> Option<N> + Copy,
+) -> Result<()> {
+    match ended_luns::update(pool, object, keys, parse, change).await {
         Err(failure) if failure.errno == Errno::ENOENT => {
-            pool.write(&object, WriteOp::new().create(false)).await?;
-            ended_luns::update(&pool, &object, &keys, BeginNote::parse, later).await
+            pool.write(object, WriteOp::new().create(false)).await?;
+            ended_luns::update(pool, object, keys, parse, change).await
         }
         done => done,
     }
@@ -95,21 +106,33 @@ pub(crate) async fn removed_pools(session: &Session) -> Result<RemovedPools> {
     Ok(RemovedPools { count: map.pool_max.saturating_sub(map.pools.len() as u64), map_pool })
 }
 
-/// Reads the notes that may be newer than `backup`. Also names each pool whose notes are missing, with the reason.
+/// The notes of all pools.
+pub(crate) struct Found {
+    /// The mappings that may be newer than the backup.
+    pub(crate) begun: Vec<BeginNote>,
+    pub(crate) revocations: Vec<revocations::Note>,
+    /// Each pool whose notes are missing, with the reason.
+    pub(crate) unread: BTreeSet<String>,
+}
+
+/// Reads the notes for a restore of `backup`.
 ///
 /// # Errors
 /// The monitors do not list the pools.
-pub(crate) async fn read(session: &Session, backup: &Backup) -> Result<(Vec<BeginNote>, BTreeSet<String>)> {
+pub(crate) async fn read(session: &Session, backup: &Backup) -> Result<Found> {
     let (pools, mut tasks) = (PoolNames::read(session).await?, JoinSet::new());
     for id in pools.ids().filter(|id| pools.name(*id) != Some(session.lus_pool())) {
         let (cluster, object) = (session.cluster.clone(), BeginNote::object(session.lus_pool()));
         let read = async move { Ok(cluster.pool_by_id(id, None).await?.snapshot(&object, "").await?.omap) };
         tasks.spawn(async move { (id, in_time(read).await) });
     }
-    let (mut notes, mut unread) = (Vec::new(), BTreeSet::new());
+    let (mut begun, mut revocations, mut unread) = (Vec::new(), Vec::new(), BTreeSet::new());
     for (id, found) in tasks.join_all().await {
         match found {
-            Ok(found) => notes.extend(found.values().filter_map(|raw| BeginNote::parse(raw))),
+            Ok(found) => {
+                begun.extend(found.values().filter_map(|raw| BeginNote::parse(raw)));
+                revocations.extend(revocations::Note::find(|key| found.get(key).map(|raw| &raw[..])));
+            }
             Err(failure) if failure.errno == Errno::ENOENT => {}
             Err(failure) => {
                 unread.insert(format!("{} ({})", pools.name(id).unwrap_or_default(), failure.message));
@@ -121,6 +144,6 @@ pub(crate) async fn read(session: &Session, backup: &Backup) -> Result<(Vec<Begi
     unread.extend(
         (removed > 0).then(|| format!("{} that the cluster has removed", count(removed as usize, "pool"))),
     );
-    notes.retain(|note| note.since.may_be_newer_than(backup.map()));
-    Ok((notes, unread))
+    begun.retain(|note| note.since.may_be_newer_than(backup.map()));
+    Ok(Found { begun, revocations, unread })
 }

@@ -1,7 +1,7 @@
 //! Commits one change of the map, and keeps track of the restrictions that it removes or ends.
 //!
 //! ```text
-//!   compare the access ─► reinstate, or refuse ─► remember removals ─► note the LUNs ─► commit ─► forget returns
+//!   compare the access ─► reinstate, or refuse ─► remember removals ─► write the notes ─► commit ─► forget returns
 //! ```
 //!
 //! The remembered restrictions are read after the map, and written before it. A change that commits has therefore seen
@@ -11,7 +11,9 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use lus_map::access::{Access, Ended, REMEMBERED_MAX, Remembered, Restriction, ended, reinstate};
+use lus_map::access::{
+    Access, Ended, REMEMBERED_MAX, Remembered, Restriction, ended, narrowed_lus, reinstate,
+};
 use lus_map::ended_luns::NoteChanges;
 use lus_map::{
     Change, Chap, Increment, Key, LuId, LunMapping, LusMap, Origin, PLACEHOLDER_IQN, Refusal, Secrets,
@@ -22,7 +24,7 @@ use lusd_ceph::Errno;
 
 use super::session::Session;
 use super::stored_chap::uses_stored_chap;
-use super::{begun_luns, ended_luns, protection};
+use super::{begun_luns, ended_luns, protection, revocations};
 use crate::access::auth;
 use crate::cli::error::{Failure, Result};
 use crate::cli::output::{count, first_few, print_stderr};
@@ -64,7 +66,7 @@ pub(super) async fn commit(
     on_end: OnEnd,
     intent: impl Fn(&LusMap, &Origin) -> std::result::Result<Change, Refusal>,
 ) -> Result<(Arc<LusMap>, Updated)> {
-    let mut unnoted = HashMap::new();
+    let mut unnoted = Unnoted::default();
     for attempt in 0..ATTEMPTS {
         let map = session.store().latest().await?;
         let updated = match intent(&map, &session.store().origin())? {
@@ -83,6 +85,15 @@ pub(super) async fn commit(
     Err(StoreError::Contended(ATTEMPTS).into())
 }
 
+/// The notes that have failed in earlier attempts. They are not tried again, or a busy map would keep the change from
+/// committing.
+#[derive(Default)]
+struct Unnoted {
+    luns: HashMap<LuId, Failure>,
+    /// The warning about a revocation.
+    revocation: Option<String>,
+}
+
 struct Attempt<'a> {
     session: &'a Session,
     before: &'a LusMap,
@@ -97,8 +108,8 @@ impl Attempt<'_> {
         Ok(self.before.apply(&self.increment).map_err(StoreError::from)?)
     }
 
-    /// Returns `None` if another writer came first. `unnoted` has the disks whose images have failed in earlier attempts.
-    async fn run(mut self, on_end: OnEnd, unnoted: &mut HashMap<LuId, Failure>) -> Result<Option<Updated>> {
+    /// Returns `None` if another writer came first.
+    async fn run(mut self, on_end: OnEnd, unnoted: &mut Unnoted) -> Result<Option<Updated>> {
         let store = self.session.store();
         let (secrets, stored) = self.read(on_end).await?;
         let mut remembered = stored.clone().unwrap_or_default();
@@ -136,7 +147,17 @@ impl Attempt<'_> {
             }
         }
         let luns = NoteChanges::between(self.before, &after);
-        self.note_ended_luns(&after, &luns.ended, unnoted).await?;
+        let (session, before) = (self.session, self.before);
+        let narrowed =
+            narrowed_lus(before, &after, &before.diff(&after)).filter(|_| unnoted.revocation.is_none());
+        let narrowed = narrowed.unwrap_or_default();
+        let (noted, warning) = tokio::join!(
+            self.note_ended_luns(&after, &luns.ended, &mut unnoted.luns),
+            revocations::Note::of_map(&after).write(session, before, &narrowed)
+        );
+        noted?;
+        unnoted.revocation = unnoted.revocation.take().or(warning);
+        self.warnings.extend(unnoted.revocation.clone());
         begun_luns::write(self.session, &after, luns.begun_or_moved()).await?;
         let Commit::Committed(done) = store.commit(self.before, &self.increment).await? else {
             return Ok(None);
@@ -159,7 +180,7 @@ impl Attempt<'_> {
     }
 
     /// Notes in their images that the mappings `ended` end. Holds the numbers of those whose images fail, because access must
-    /// be revocable while a pool hangs. Such an image is not tried again, or a busy map would keep the change from committing.
+    /// be revocable while a pool hangs.
     ///
     /// # Errors
     /// The change gives such a number to another disk.

@@ -60,7 +60,7 @@ On the original cluster, daemons serve the logical units again within seconds, a
 changes made after the backup are lost. A disk that exists in both the current map and the backup keeps its current image name, and stays released or trashed if it is.
 
 The command lists the access that the backup adds, such as a host or a key that was removed since, and then needs --confirm wider-access. \
-If the map is lost, it compares with the copy that a running daemon still has. Without one, only the stored keys show such changes.
+If the map is lost, it compares with the copy that a running daemon still has. Without one, it cannot list the changes, but still stops if there were any.
 
 If FILE.secrets is missing, hosts whose secrets the cluster no longer has are locked out until they get new ones.
 
@@ -250,7 +250,8 @@ impl RestoreArgs {
         let has_gap = map.meta().lost_before > backup.map().meta().created;
         let (map, mut kept) = if has_gap && map.meta().is_enabled() {
             let current = there.map.filter(|_| backup.is_continued_by(&there));
-            withheld::withhold(session, map, &backup, current, &mut risks).await?
+            let known = access::known(session, &backup, &secrets, baseline, copy.as_ref()).await;
+            withheld::withhold(session, map, &backup, current, &known, &mut risks).await?
         } else {
             (map, Vec::new())
         };

@@ -4,6 +4,7 @@ use lus_map::backup::Backup;
 use lus_map::change::lu::AddLu;
 use lus_map::change::lun::MapLun;
 use lus_map::record::{Registration, Reservations};
+use lus_map::secrets::{SECRETS_NAMESPACE, SECRETS_OBJECT};
 use lus_map::{Backend, Change, Login, Logins, LuId, LuName, Lun, LusMap, MAP_OBJECT, Secrets, change};
 use lus_map_store::{CopyStore, LoginStore};
 use lusd_ceph::{OwnerNote, WriteOp};
@@ -430,8 +431,44 @@ fn apply_asks_before_a_new_disk_gets_the_data_of_an_old_image() {
         std::fs::write(site.path("spec"), format!("disks: [{{name: {disk}{size}}}]\n")).unwrap();
         site.f.lus(&format!("apply -i {}", site.path("spec")))
     };
-    assert!(apply(", size: 8M").failure(17).contains("exists and has data"));
+    for identity in [String::new(), ", serial: label".to_owned(), format!(", id: {}", Uuid::new_v4())] {
+        assert!(apply(&format!(", size: 8M{identity}")).failure(17).contains("exists and has data"));
+    }
     apply("").data();
+    let wwn = site.f.lus(&format!("lu info {disk} -f json")).json()["wwn"].clone();
+    site.run(&format!("lu rm {disk} --keep-image {SURE}"));
+    apply(&format!(", size: 8M, wwn: {wwn}")).data();
+}
+
+#[test]
+fn restore_without_a_daemon_asks_only_if_access_was_narrowed_after_the_backup() {
+    let changes = [
+        (format!("host rm {TARGET} {HOST} {SURE}"), true),
+        (format!("host allow {TARGET} {HOST} 10.0.0.0/8"), true),
+        (format!("lun map {TARGET} DISK --replace --read-only"), true),
+        ("lu access DISK read-only".to_owned(), true),
+        (format!("host auth set {TARGET} {HOST}"), true),
+        (format!("lun unmap {TARGET} DISK"), false),
+        (format!("host add {TARGET} {HOST}-later"), false),
+    ];
+    for (change, asks) in changes {
+        let mut site = Site::new();
+        site.run(&format!("host add {TARGET} {HOST} {HOST}-earlier"));
+        let disk = site.mapped("shared", TARGET, "");
+        site.run(&format!("host allow {TARGET} {HOST}-earlier 10.0.0.0/8"));
+        site.run(&format!("host auth set {TARGET} {HOST}-earlier"));
+        site.back_up("nightly");
+        site.run(&change.replace("DISK", &disk));
+        site.lose_map();
+        let secrets = site.f.cluster().pool(&site.f.map_pool, Some(SECRETS_NAMESPACE));
+        let secrets = site.f.runtime.block_on(secrets).unwrap();
+        site.f.runtime.block_on(secrets.write(SECRETS_OBJECT, WriteOp::new().remove())).unwrap();
+        let restore = format!("map restore {} {OTHER_POOLS}", site.path("nightly"));
+        if asks {
+            assert!(site.f.lus(&restore).failure(1).contains("access that was revoked"), "{change}");
+        }
+        site.run(&format!("{restore}{}", if asks { " --confirm wider-access" } else { "" }));
+    }
 }
 
 #[test]

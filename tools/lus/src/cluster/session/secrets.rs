@@ -11,7 +11,8 @@ use lusd_ceph::Errno;
 use super::{Session, waiting};
 use crate::access::auth::ACK_TIMEOUT;
 use crate::cli::error::{Failure, Result};
-use crate::cli::output::count;
+use crate::cli::output::{count, print_stderr};
+use crate::cluster::revocations;
 
 /// From this version on, a daemon reads the secrets before it admits a new host.
 const READS_SECRETS_FIRST: &str = "0.9";
@@ -76,9 +77,17 @@ impl Session {
     /// `step` rejects the update, or the secrets cannot be read or written.
     pub(crate) async fn change_secrets(
         &self,
-        step: impl FnMut(&Secrets) -> std::result::Result<Option<Secrets>, SecretsChangeError>,
+        mut step: impl FnMut(&Secrets) -> std::result::Result<Option<Secrets>, SecretsChangeError>,
     ) -> Result<usize> {
         self.require_secrets().await?;
+        let stored = self.secrets().await?.unwrap_or_else(|| Secrets::new(Default::default()));
+        if let Ok(Some(next)) = step(&stored)
+            && let Ok(map) = waiting("the LUS map", self.store.latest()).await
+        {
+            let mapped = map.all_luns().map(|it| it.lu).collect();
+            let note = revocations::Note::of_secrets(&map, next.version());
+            note.write(self, &map, &mapped).await.into_iter().for_each(print_stderr);
+        }
         self.restore_secrets(step).await
     }
 

@@ -12,6 +12,7 @@ use crate::access::withdrawn;
 use crate::cli::confirm::{Findings, Risk};
 use crate::cli::error::{Failure, Result};
 use crate::cli::output::first_few;
+use crate::cluster::revocations::Known;
 use crate::cluster::session::Session;
 use crate::cluster::{commit, protection};
 
@@ -31,6 +32,23 @@ pub(super) struct Baselines<'a> {
     pub(super) stored: Option<&'a LusMap>,
     /// A daemon's copy of a lost map, and the restored map without the LUNs that it withholds.
     pub(super) copy: Option<(&'a DaemonCopy, &'a LusMap)>,
+}
+
+/// Returns the maps and the secrets that a restore after a loss can compare.
+pub(super) async fn known<'a>(
+    session: &Session,
+    backup: &'a Backup,
+    secrets: &SecretsRestore,
+    baseline: Option<&'a LusMap>,
+    copy: Option<&'a DaemonCopy>,
+) -> Known<'a> {
+    let stored = session.secrets().await.ok().flatten();
+    let survivors = stored.iter().chain(copy.and_then(|copy| copy.secrets.as_ref()));
+    Known {
+        maps: [backup.map()].into_iter().chain(baseline).chain(copy.map(|copy| &copy.map)).collect(),
+        saved_secrets: if let SecretsRestore::Merge(saved) = secrets { saved.version() } else { 0 },
+        surviving_secrets: survivors.map(Secrets::version).max().unwrap_or(0),
+    }
 }
 
 /// Adds the widenings and the withdrawn keys that need a confirmation. `fsid` is that of this cluster. Without a baseline, only the

@@ -13,15 +13,18 @@ use lusd_ceph::{Errno, Image, Pool};
 use crate::cli::confirm::{Findings, Risk};
 use crate::cli::error::{Failure, Result};
 use crate::cli::output::first_few;
+use crate::cluster::revocations::Known;
 use crate::cluster::session::Session;
 use crate::cluster::{begun_luns, ended_luns};
 
 /// How long a restore waits for the next image to answer. It withholds the mappings of the others.
 const TIMEOUT: Duration = Duration::from_secs(20);
+const LOST_REVOCATION: &str = "a host was removed, a rule was narrowed or a secret was changed after the backup, and no daemon has \
+                               stored that change, so the restore may bring back access that was revoked";
 
 /// Returns `restored` without the mappings that may have ended since `backup`, and a message for each. The mappings that are
 /// also in `current`, an up-to-date map, stay. The numbers that were mapped since `backup` are held, or else `risks` says
-/// that they are unknown.
+/// that they are unknown. `risks` also gets the revocations that are not `known`.
 ///
 /// # Errors
 /// A newer version has written a mapping, or the monitors do not list the pools.
@@ -30,6 +33,7 @@ pub(super) async fn withhold(
     restored: LusMap,
     backup: &Backup,
     current: Option<&LusMap>,
+    known: &Known<'_>,
     risks: &mut Findings<'_>,
 ) -> Result<(LusMap, Vec<String>)> {
     let is_current = |old: &LunMapping| {
@@ -41,7 +45,9 @@ pub(super) async fn withhold(
         ended_luns::for_each_image(session, &restored, doubtful.clone(), TIMEOUT, read_notes),
         begun_luns::read(session, backup)
     );
-    let (mut newer, unread) = begun?;
+    let begun_luns::Found { begun: mut newer, revocations, unread } = begun?;
+    let is_widened = revocations.iter().any(|note| note.is_lost(known));
+    risks.add_if_any(Risk::WiderAccess, is_widened.then(|| LOST_REVOCATION.to_owned()));
     risks.add_if_any(Risk::DataLoss, describe_unread(unread));
     let reused = newer.iter().flat_map(|note| note.overlapping(&restored).filter(|it| it.lu != note.lu));
     let reused = HashSet::<_>::from_iter(reused.map(LunMapping::key));

@@ -1,0 +1,150 @@
+//! The evidence that access was narrowed or a secret was changed, which outlives the map.
+//!
+//! The image of a disk notes [each mapping that ends](super::ended_luns), but not a removed host, a narrower rule or a new
+//! secret. Before such a change, a pool of the affected disks therefore notes which map or secrets will be the first to have
+//! it. A restore after a loss asks for a confirmation if a note is newer than everything that it could compare with.
+//!
+//! A note whose change has not committed only causes a needless question.
+
+use std::collections::{BTreeSet, HashMap};
+use std::fmt;
+use std::time::Duration;
+
+use lus_map::begun_luns::BeginNote;
+use lus_map::ended_luns::EndNote;
+use lus_map::{Backend, LuId, LusMap};
+use lusd_ceph::Errno;
+use tokio::task::JoinSet;
+
+use super::begun_luns;
+use super::session::Session;
+use crate::cli::error::Failure;
+
+/// Access must be revocable while a pool hangs, so a change waits only this long for its note.
+const TIMEOUT: Duration = Duration::from_secs(5);
+/// The omap keys of the notes, in the object that also has the [`BeginNote`]s.
+const MAP_KEY: &str = "revoked/map";
+const SECRETS_KEY: &str = "revoked/secrets";
+
+/// The latest revocation of one kind.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Note {
+    /// The first map with the change, or the map at the time of a change of the secrets.
+    map: EndNote,
+    /// The first version of the secrets with the change, or 0 for a change of the map.
+    secrets: u64,
+}
+
+/// What a restore knows about the time after its backup.
+pub(crate) struct Known<'a> {
+    /// The backup's map, and the later ones that have survived.
+    pub(crate) maps: Vec<&'a LusMap>,
+    /// The version of the backup's secrets, or 0.
+    pub(crate) saved_secrets: u64,
+    /// The version of the secrets that the pool or a daemon still has, or 0.
+    pub(crate) surviving_secrets: u64,
+}
+
+impl Note {
+    /// The note for a change that leads to `map`.
+    pub(crate) fn of_map(map: &LusMap) -> Self {
+        Self { map: EndNote::of(map), secrets: 0 }
+    }
+
+    /// The note for a change that leads to `version` of the secrets, while `map` is current.
+    pub(crate) fn of_secrets(map: &LusMap, version: u64) -> Self {
+        Self { map: EndNote::of(map), secrets: version }
+    }
+
+    /// Returns the notes among the entries of a pool's object.
+    pub(super) fn find<'a>(value: impl Fn(&str) -> Option<&'a [u8]>) -> impl Iterator<Item = Self> {
+        [MAP_KEY, SECRETS_KEY].into_iter().filter_map(move |key| Self::parse(value(key)?))
+    }
+
+    fn parse(raw: &[u8]) -> Option<Self> {
+        let secrets = str::from_utf8(raw).ok()?.split(' ').nth(2)?.parse().ok()?;
+        Some(Self { map: EndNote::parse(raw)?, secrets })
+    }
+
+    fn follows(self, other: Self) -> bool {
+        self.map.follows(other.map) || (self.map == other.map && self.secrets > other.secrets)
+    }
+
+    /// Whether a restore cannot see this change.
+    pub(crate) fn is_lost(self, known: &Known<'_>) -> bool {
+        let lacks = |map: &LusMap| {
+            self.map.may_be_newer_than(map) || self.follows(Self::of_secrets(map, known.saved_secrets))
+        };
+        match self.secrets {
+            0 => known.maps.iter().all(|map| lacks(map)),
+            version => version > known.surviving_secrets && known.maps.first().is_none_or(|map| lacks(map)),
+        }
+    }
+
+    /// Stores the note in a pool that has one of the disks `lus` of `map`. One pool is enough, because a restore reads all
+    /// of them, or else asks. Returns a warning if none has accepted it.
+    pub(crate) async fn write(self, session: &Session, map: &LusMap, lus: &BTreeSet<LuId>) -> Option<String> {
+        let disks = lus.iter().filter_map(|id| map.lu(id)).filter(|_| map.meta().is_enabled());
+        let pools = HashMap::<_, _>::from_iter(disks.filter_map(|lu| match &lu.backend {
+            Backend::Rbd { image, .. } => Some((image.pool().to_owned(), lu.pool_id)),
+            _ => None,
+        }));
+        let (key, mut tasks) = (if self.secrets == 0 { MAP_KEY } else { SECRETS_KEY }, JoinSet::new());
+        for (name, id) in pools {
+            let (cluster, object) = (session.cluster.clone(), BeginNote::object(session.lus_pool()));
+            let later =
+                move |_: &str, found: Option<Self>| found.filter(|it| it.follows(self)).or(Some(self));
+            let write = async move {
+                let pool = begun_luns::open(&cluster, id, &name).await?;
+                begun_luns::update(&pool, &object, &[key.to_owned()], Self::parse, later).await
+            };
+            tasks.spawn(tokio::time::timeout(TIMEOUT, write));
+        }
+        let mut failure = None;
+        while let Some(Ok(done)) = tasks.join_next().await {
+            match done.unwrap_or_else(|_| Err(Failure::new(Errno::ETIMEDOUT, "it does not answer"))) {
+                Ok(()) => return None,
+                // No host can use the disks of a pool that is gone.
+                Err(gone) if gone.errno == Errno::ENOENT => {}
+                Err(other) => failure = Some(other.message),
+            }
+        }
+        failure.map(|why| {
+            format!(
+                "the pool of the disks could not record this change ({why}); take a new backup, because an older one would \
+                 undo the change without asking"
+            )
+        })
+    }
+}
+
+impl fmt::Display for Note {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} {}", self.map, self.secrets)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{empty, with_lu};
+
+    #[test]
+    fn note_is_lost_unless_the_backup_or_a_survivor_has_its_change() {
+        let (older, backup) = (empty(), with_lu(&empty(), 1));
+        let newer = with_lu(&backup, 2);
+        let is_lost = |note: Note, maps: &[&LusMap], surviving_secrets| {
+            assert_eq!(Note::parse(note.to_string().as_bytes()), Some(note));
+            note.is_lost(&Known { maps: maps.to_vec(), saved_secrets: 5, surviving_secrets })
+        };
+        assert!(!is_lost(Note::of_map(&backup), &[&backup], 0));
+        assert!(is_lost(Note::of_map(&newer), &[&backup], 9));
+        assert!(!is_lost(Note::of_map(&newer), &[&backup, &newer], 0));
+        assert!(!is_lost(Note::of_secrets(&older, 9), &[&backup], 0));
+        assert!(!is_lost(Note::of_secrets(&backup, 5), &[&backup], 0));
+        assert!(is_lost(Note::of_secrets(&backup, 6), &[&backup, &newer], 5));
+        assert!(!is_lost(Note::of_secrets(&backup, 6), &[&backup], 6));
+        // The versions start again after `lus init --reset-secrets`.
+        assert!(is_lost(Note::of_secrets(&newer, 3), &[&backup], 0));
+    }
+}
