@@ -1,6 +1,7 @@
 """`lus export` and `lus apply`. Each action makes a valid edit to a present export, and applies it."""
 
 import json
+import re
 import tempfile
 from typing import Any
 
@@ -41,7 +42,11 @@ def _apply(world: World, spec: Spec, *options: str, changes: bool, must: bool = 
         planned = world.run("lus apply", *words, "--dry-run", "-f", "json", must=must)
         if not planned.ok:
             return False
-        qa.require(f'"changed":{json.dumps(changes)}' in planned.output, f"expected changed={changes}: {planned.output}")
+        kinds = set(re.findall('"kind":"([^"]+)"', planned.output))
+        qa.require(f'"changed":{json.dumps(bool(kinds))}' in planned.output, f"the result contradicts its changes: {planned.output}")
+        if "--prune" in options and any(disk.state is State.TRASHED for disk in world.model.disks.values()):
+            kinds.discard("saved mappings")
+        qa.require(bool(kinds) == changes, f"expected changed={changes}: {planned.output}")
         world.must("lus apply", *words)
         again = world.must("lus apply", *words, "--dry-run", "-f", "json")
         qa.require('"changed":false' in again.output, f"the cluster still differs from the spec: {again.output}")

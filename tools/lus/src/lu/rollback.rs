@@ -56,7 +56,8 @@ pub(super) async fn single(session: &Session, name: &LuName, snapshot: &str, rea
         );
         return Err(Failure::new(Errno::EBUSY, why));
     }
-    writers::require_none(session, &disk.map, &[disk.lu.id], &hosts).await?;
+    let quiet = writers::require_none(session, &disk.map, &[disk.lu.id], &hosts).await;
+    quiet.map_err(|failure| still_unfinished(failure, disk.lu.released))?;
     disk.drop_copy(session, Cause::Rollback).await?;
     let again = command!("lus lu snap rollback {} {} --yes-i-really-mean-it", name, snapshot);
     let stays = |errno, why: &str| {
@@ -141,7 +142,8 @@ pub(super) async fn group(
         require_room(session, together, &image_snapshot).await?;
     }
     require_claimed(session, &map, &group)?;
-    writers::require_none(session, &map, &set.members, &hosts).await?;
+    let quiet = writers::require_none(session, &map, &set.members, &hosts).await;
+    quiet.map_err(|failure| still_unfinished(failure, group.rollback.is_some()))?;
     // A refusal should come before any member has lost its copy.
     for disk in &disks {
         disk.until_transfer_ends().await?;
@@ -178,6 +180,15 @@ pub(super) async fn group(
     drop(interrupts);
     let service = super::service::clause(session, &set.members).await;
     Ok(done(format!("disk group '{name}' is rolled back to '{snapshot}'{service}"), &hosts))
+}
+
+/// Adds the state of the disks to the refusal of a rollback that `is_resumed`.
+fn still_unfinished(mut failure: Failure, is_resumed: bool) -> Failure {
+    if is_resumed {
+        failure.message +=
+            ". The earlier rollback is unfinished, so nothing is served until you repeat the command";
+    }
+    failure
 }
 
 /// Checks that the group has exactly the snapshot's members. Otherwise the result would not be consistent.

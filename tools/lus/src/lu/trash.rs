@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use lus_map::change::lu::FoundImage;
 use lus_map::{Backend, Change, LuName, LusMap, Origin, Refusal, advice, change, command};
+use lus_spec::{Action, Difference};
 use lusd_ceph::{Errno, ImageLocation, TrashSource};
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -137,14 +138,14 @@ pub(crate) async fn check_unmap_lasts(session: &Session, name: &LuName) -> Resul
     Err(Failure::new(Errno::EBUSY, why))
 }
 
-/// Drops the mappings that the disks in the trash would get back, because no spec can list them. Returns a message for each
+/// Drops the mappings that the disks in the trash would get back, because no spec can list them. Returns a change for each
 /// such disk, and a failure for each disk or pool that could not be changed.
 pub(crate) async fn prune_trashed_mappings(
     session: &Session,
     map: &LusMap,
     dry_run: bool,
-) -> (Vec<String>, Vec<Failure>) {
-    let (mut notes, mut failures, mut silent_pools) = (Vec::new(), Vec::new(), BTreeSet::new());
+) -> (Vec<Difference>, Vec<Failure>) {
+    let (mut changes, mut failures, mut silent_pools) = (Vec::new(), Vec::new(), BTreeSet::new());
     for lu in map.lus().filter(|lu| lu.trashed.is_some() && map.meta().is_enabled()) {
         let Backend::Rbd { image: spec, image_id } = &lu.backend else { continue };
         if silent_pools.contains(spec.pool()) {
@@ -164,10 +165,14 @@ pub(crate) async fn prune_trashed_mappings(
         });
         match pruned {
             Ok(saved) if saved.is_empty() => {}
-            Ok(saved) => notes.push(format!(
-                "{spec} is in the trash, and after --prune a restore no longer maps it as {}",
-                first_few(saved.iter().map(mappings::Mapping::describe))
-            )),
+            Ok(saved) => {
+                let luns = first_few(saved.iter().map(mappings::Mapping::describe));
+                changes.push(Action::Remove.on(
+                    "saved mappings",
+                    spec,
+                    format!("a restore from the trash no longer maps it as {luns}"),
+                ));
+            }
             Err(failure) if failure.errno == Errno::ENOENT => {}
             Err(failure) => failures.push(Failure::new(
                 failure.errno,
@@ -175,7 +180,7 @@ pub(crate) async fn prune_trashed_mappings(
             )),
         }
     }
-    (notes, failures)
+    (changes, failures)
 }
 
 /// Restores an LU's image from the trash and serves the LU again, with its mappings unless it is to stay `unmapped`.

@@ -93,7 +93,7 @@ fn restore_brings_back_each_mapping_whose_host_or_group_remains() {
         std::fs::write(&spec, f.lus("export").data()).unwrap();
         let said = f.lus(&format!("apply -i {} {options}", spec.display()));
         said.data();
-        assert_eq!(said.stderr.contains("no longer maps it as LUN 9"), !options.is_empty(), "{said:?}");
+        assert_eq!(said.stdout.contains("no longer maps it as LUN 9"), !options.is_empty(), "{said:?}");
         run_all(&f, &restore);
         assert_eq!(luns(), left, "{options}");
     }

@@ -142,7 +142,7 @@ impl ApplyArgs {
         };
         let risks = risks.confirm()?;
         let differences = plan.steps().filter_map(|step| step.difference.as_ref());
-        let differences: Vec<Difference> = differences
+        let mut differences: Vec<Difference> = differences
             .chain(&found.differences)
             .chain(&secrets.differences)
             .chain(&keys.differences)
@@ -194,7 +194,7 @@ impl ApplyArgs {
             true => prune_trashed_mappings(session, &*map_or_empty(session).await?, self.dry_run).await,
             false => Default::default(),
         };
-        notes.extend(pruned);
+        differences.extend(pruned);
         let reply = failures.into_iter().fold(self.reply(&differences, notes, &risks), Reply::with_failure);
         Ok(match unanswered {
             Some(failure) => reply.with_failure(Failure::new(

@@ -8,7 +8,7 @@ use lus_map::caps::{PoolAccess, PoolNamespace};
 use lus_map::change::lu::AddLu;
 use lus_map::operation::{Operation, check};
 use lus_map::{Backend, DaemonId, ImageSpec, Lu, LuName, LusMap, Refusal};
-use lus_spec::model::{Disk, State};
+use lus_spec::model::{Disk, ImageRef, State};
 use lus_spec::plan::{Disks, NewDisk};
 use lus_spec::{ImageFacts, Spellings, exact_size};
 use lusd_ceph::{Errno, Image, ImageLocation, Pool, ReadOp};
@@ -256,8 +256,11 @@ impl<'a> Images<'a> {
         {
             wait_for_release(self.session, id, spec).await?;
         }
+        // The images of another cluster's export have been copied, and so have other IDs here.
+        let is_foreign = |fsid: &String| fsid != self.session.cluster.fsid();
+        let is_named = |it: &ImageRef| it.id == image_id || it.cluster.as_ref().is_some_and(is_foreign);
         found.has_old_data = disk.size.is_some()
-            && disk.image.is_none()
+            && !disk.image.as_ref().is_some_and(is_named)
             && !provenance::has_had_identity(disk, &pool, &image_id).await?
             && !is_empty_image(&pool, spec, &image_id).await?;
         found.new = new(&identity, &image_id, format!("existing image of {}", exact_size(size)));
