@@ -11,9 +11,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use lus_map::access::{
-    Access, Ended, REMEMBERED_MAX, Remembered, Restriction, ended, narrowed_lus, reinstate,
-};
+use lus_map::access::{Access, Ended, REMEMBERED_MAX, Remembered, Restriction, ended, reinstate};
 use lus_map::ended_luns::NoteChanges;
 use lus_map::{
     Change, Chap, Increment, Key, LuId, LunMapping, LusMap, Origin, PLACEHOLDER_IQN, Refusal, Secrets,
@@ -148,15 +146,12 @@ impl Attempt<'_> {
         }
         let luns = NoteChanges::between(self.before, &after);
         let (session, before) = (self.session, self.before);
-        let narrowed =
-            narrowed_lus(before, &after, &before.diff(&after)).filter(|_| unnoted.revocation.is_none());
-        let narrowed = narrowed.unwrap_or_default();
-        let (noted, warning) = tokio::join!(
-            self.note_ended_luns(&after, &luns.ended, &mut unnoted.luns),
-            revocations::Note::of_map(&after).write(session, before, &narrowed)
-        );
-        noted?;
-        unnoted.revocation = unnoted.revocation.take().or(warning);
+        let revocation = async {
+            if unnoted.revocation.is_none() {
+                unnoted.revocation = revocations::note_change(session, before, &after).await;
+            }
+        };
+        tokio::join!(self.note_ended_luns(&after, &luns.ended, &mut unnoted.luns), revocation).0?;
         self.warnings.extend(unnoted.revocation.clone());
         begun_luns::write(self.session, &after, luns.begun_or_moved()).await?;
         let Commit::Committed(done) = store.commit(self.before, &self.increment).await? else {

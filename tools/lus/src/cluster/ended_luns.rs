@@ -83,6 +83,8 @@ pub(crate) async fn remove(session: &Session, map: &LusMap, mappings: &[LunMappi
     };
     // A restore would serve a reused LUN without its scan, while the host may still have the device of another disk.
     let mappings = mappings.iter().filter(|it| it.scanned.is_none());
+    // The backup's mapping may be writable.
+    let mappings = mappings.filter(|it| !it.read_only && map.lu(&it.lu).is_some_and(|lu| !lu.read_only));
     for_each_image(session, map, Vec::from_iter(mappings), CHANGE_TIMEOUT, work).await;
 }
 

@@ -1,18 +1,19 @@
 //! The evidence that access was narrowed or a secret was changed, which outlives the map.
 //!
 //! The image of a disk notes [each mapping that ends](super::ended_luns), but not a removed host, a narrower rule or a new
-//! secret. Before such a change, a pool of the affected disks therefore notes which map or secrets will be the first to have
+//! secret. Before such a change, a pool with disks therefore notes which map or secrets will be the first to have
 //! it. A restore after a loss asks for a confirmation if a note is newer than everything that it could compare with.
 //!
 //! A note whose change has not committed only causes a needless question.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::fmt;
 use std::time::Duration;
 
+use lus_map::access::narrowed_lus;
 use lus_map::begun_luns::BeginNote;
 use lus_map::ended_luns::EndNote;
-use lus_map::{Backend, LuId, LusMap};
+use lus_map::{Backend, LusMap};
 use lusd_ceph::Errno;
 use tokio::task::JoinSet;
 
@@ -22,6 +23,8 @@ use crate::cli::error::Failure;
 
 /// Access must be revocable while a pool hangs, so a change waits only this long for its note.
 const TIMEOUT: Duration = Duration::from_secs(5);
+/// The next pool is tried if the earlier ones have not answered within this time.
+const NEXT_POOL_AFTER: Duration = Duration::from_millis(100);
 /// The omap keys of the notes, in the object that also has the [`BeginNote`]s.
 const MAP_KEY: &str = "revoked/map";
 const SECRETS_KEY: &str = "revoked/secrets";
@@ -47,7 +50,7 @@ pub(crate) struct Known<'a> {
 
 impl Note {
     /// The note for a change that leads to `map`.
-    pub(crate) fn of_map(map: &LusMap) -> Self {
+    fn of_map(map: &LusMap) -> Self {
         Self { map: EndNote::of(map), secrets: 0 }
     }
 
@@ -81,20 +84,20 @@ impl Note {
         }
     }
 
-    /// Stores the note in a pool that has one of the disks `lus` of `map`. One pool is enough, because a restore reads all
-    /// of them, or else asks. Returns a warning if none has accepted it.
-    pub(crate) async fn write(self, session: &Session, map: &LusMap, lus: &BTreeSet<LuId>) -> Option<String> {
-        let disks = lus.iter().filter_map(|id| map.lu(id)).filter(|_| map.meta().is_enabled());
-        let pools = HashMap::<_, _>::from_iter(disks.filter_map(|lu| match &lu.backend {
-            Backend::Rbd { image, .. } => Some((image.pool().to_owned(), lu.pool_id)),
-            _ => None,
-        }));
+    /// Stores the note in a pool that has a disk of `map`. One pool is enough, because a restore reads all of them, or else
+    /// asks. Returns a warning if none has accepted it.
+    pub(crate) async fn write(self, session: &Session, map: &LusMap) -> Option<String> {
+        let pools = HashMap::<_, _>::from_iter(pools_of(map));
         let (key, mut tasks) = (if self.secrets == 0 { MAP_KEY } else { SECRETS_KEY }, JoinSet::new());
-        for (name, id) in pools {
+        for (turn, (name, id)) in (0..).zip(pools) {
+            let name = name.to_owned();
             let (cluster, object) = (session.cluster.clone(), BeginNote::object(session.lus_pool()));
             let later =
                 move |_: &str, found: Option<Self>| found.filter(|it| it.follows(self)).or(Some(self));
             let write = async move {
+                if turn > 0 {
+                    tokio::time::sleep(NEXT_POOL_AFTER * turn).await;
+                }
                 let pool = begun_luns::open(&cluster, id, &name).await?;
                 begun_luns::update(&pool, &object, &[key.to_owned()], Self::parse, later).await
             };
@@ -111,11 +114,27 @@ impl Note {
         }
         failure.map(|why| {
             format!(
-                "the pool of the disks could not record this change ({why}); take a new backup, because an older one would \
+                "no pool with disks could record this change ({why}); take a new backup, because an older one would \
                  undo the change without asking"
             )
         })
     }
+}
+
+/// Writes the note that the change from `before` to `after` needs, if any. Returns a warning if that fails.
+pub(crate) async fn note_change(session: &Session, before: &LusMap, after: &LusMap) -> Option<String> {
+    // After the last disk has gone, later revocations have no pool for their notes.
+    let is_needed =
+        narrowed_lus(before, after, &before.diff(after)).is_some() || pools_of(after).next().is_none();
+    if is_needed { Note::of_map(after).write(session, before).await } else { None }
+}
+
+/// The name and the ID of each disk's pool. A map that is not enabled names the pools of another cluster.
+fn pools_of(map: &LusMap) -> impl Iterator<Item = (&str, Option<u64>)> {
+    map.lus().filter(|_| map.meta().is_enabled()).filter_map(|lu| match &lu.backend {
+        Backend::Rbd { image, .. } => Some((image.pool(), lu.pool_id)),
+        _ => None,
+    })
 }
 
 impl fmt::Display for Note {

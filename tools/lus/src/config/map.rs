@@ -41,7 +41,7 @@ use crate::cli::options::reject_dash;
 use crate::cli::output::{Reply, count, first_few, print_stderr};
 use crate::cluster::daemon_reports;
 use crate::cluster::session::{Session, waiting};
-use crate::cluster::{begun_luns, ended_luns, protection};
+use crate::cluster::{begun_luns, ended_luns, protection, revocations};
 
 const BACKUP_EXAMPLES: &str = "\
 Examples:
@@ -295,10 +295,12 @@ impl RestoreArgs {
         }
         let luns = there.map.map(|before| NoteChanges::between(before, &map)).unwrap_or_default();
         if let Some(before) = there.map {
-            let (ended, begun) = tokio::join!(
+            let (ended, begun, unnoted) = tokio::join!(
                 ended_luns::write(session, (before, &map), &luns.ended),
-                begun_luns::write(session, &map, luns.begun_or_moved())
+                begun_luns::write(session, &map, luns.begun_or_moved()),
+                revocations::note_change(session, before, &map)
             );
+            warnings.extend(unnoted);
             warnings.extend((!ended.is_empty() || begun.is_err()).then(|| losses::UNNOTED.to_owned()));
         }
         let notified = store.replace(over, map.clone(), &increment).await?;

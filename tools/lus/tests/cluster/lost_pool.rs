@@ -431,7 +431,12 @@ fn apply_asks_before_a_new_disk_gets_the_data_of_an_old_image() {
         std::fs::write(site.path("spec"), format!("disks: [{{name: {disk}{size}}}]\n")).unwrap();
         site.f.lus(&format!("apply -i {}", site.path("spec")))
     };
-    for identity in [String::new(), ", serial: label".to_owned(), format!(", id: {}", Uuid::new_v4())] {
+    for identity in [
+        String::new(),
+        ", serial: label".to_owned(),
+        format!(", id: {}", Uuid::new_v4()),
+        ", image_id: deadbeef12".to_owned(),
+    ] {
         assert!(apply(&format!(", size: 8M{identity}")).failure(17).contains("exists and has data"));
     }
     apply("").data();
@@ -448,17 +453,26 @@ fn restore_without_a_daemon_asks_only_if_access_was_narrowed_after_the_backup() 
         (format!("lun map {TARGET} DISK --replace --read-only"), true),
         ("lu access DISK read-only".to_owned(), true),
         (format!("host auth set {TARGET} {HOST}"), true),
+        (
+            format!("lun unmap {TARGET} DISK; host rm {TARGET} {HOST} {SURE}; lun map {TARGET} DISK --lun 0"),
+            true,
+        ),
+        (format!("map restore EARLIER {SURE}"), true),
         (format!("lun unmap {TARGET} DISK"), false),
+        (format!("lun unmap {TARGET} DISK; lun map {TARGET} DISK --lun 0 --read-only"), false),
         (format!("host add {TARGET} {HOST}-later"), false),
     ];
     for (change, asks) in changes {
         let mut site = Site::new();
+        let disk = site.mapped("shared", TARGET, "--lun 0");
+        site.back_up("earlier");
         site.run(&format!("host add {TARGET} {HOST} {HOST}-earlier"));
-        let disk = site.mapped("shared", TARGET, "");
         site.run(&format!("host allow {TARGET} {HOST}-earlier 10.0.0.0/8"));
         site.run(&format!("host auth set {TARGET} {HOST}-earlier"));
         site.back_up("nightly");
-        site.run(&change.replace("DISK", &disk));
+        for line in change.replace("DISK", &disk).replace("EARLIER", &site.path("earlier")).split("; ") {
+            site.run(line);
+        }
         site.lose_map();
         let secrets = site.f.cluster().pool(&site.f.map_pool, Some(SECRETS_NAMESPACE));
         let secrets = site.f.runtime.block_on(secrets).unwrap();
@@ -468,6 +482,7 @@ fn restore_without_a_daemon_asks_only_if_access_was_narrowed_after_the_backup() 
             assert!(site.f.lus(&restore).failure(1).contains("access that was revoked"), "{change}");
         }
         site.run(&format!("{restore}{}", if asks { " --confirm wider-access" } else { "" }));
+        assert_eq!(site.luns().is_empty(), !asks && change.contains("unmap"), "{change}");
     }
 }
 

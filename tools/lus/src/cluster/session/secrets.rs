@@ -84,9 +84,8 @@ impl Session {
         if let Ok(Some(next)) = step(&stored)
             && let Ok(map) = waiting("the LUS map", self.store.latest()).await
         {
-            let mapped = map.all_luns().map(|it| it.lu).collect();
             let note = revocations::Note::of_secrets(&map, next.version());
-            note.write(self, &map, &mapped).await.into_iter().for_each(print_stderr);
+            note.write(self, &map).await.into_iter().for_each(print_stderr);
         }
         self.restore_secrets(step).await
     }
