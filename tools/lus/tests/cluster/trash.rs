@@ -87,7 +87,7 @@ fn restore_brings_back_each_mapping_whose_host_or_group_remains() {
 
     let folder = tempfile::tempdir().unwrap();
     let spec = folder.path().join("spec.yaml");
-    run_all(&f, &format!("lun map iqn.t {disk} --lun 9"));
+    run_all(&f, &format!("lun map iqn.u {disk} --lun 9"));
     for (options, left) in [("", &[9][..]), ("--prune --dry-run", &[9]), ("--prune", &[])] {
         run_all(&f, &trash);
         std::fs::write(&spec, f.lus("export").data()).unwrap();
