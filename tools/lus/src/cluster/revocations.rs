@@ -38,7 +38,7 @@ pub(crate) struct Note {
     secrets: u64,
 }
 
-/// What a restore knows about the time after its backup.
+/// The maps and the versions of the secrets that a restore can compare with a note.
 pub(crate) struct Known<'a> {
     /// The backup's map, and the later ones that have survived.
     pub(crate) maps: Vec<&'a LusMap>,
