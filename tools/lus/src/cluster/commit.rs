@@ -88,8 +88,7 @@ pub(super) async fn commit(
 #[derive(Default)]
 struct Unnoted {
     luns: HashMap<LuId, Failure>,
-    /// The warning about a revocation.
-    revocation: Option<String>,
+    revocation: revocations::Recorder,
 }
 
 struct Attempt<'a> {
@@ -145,14 +144,13 @@ impl Attempt<'_> {
             }
         }
         let luns = NoteChanges::between(self.before, &after);
-        let (session, before) = (self.session, self.before);
-        let revocation = async {
-            if unnoted.revocation.is_none() {
-                unnoted.revocation = revocations::note_change(session, before, &after).await;
-            }
-        };
-        tokio::join!(self.note_ended_luns(&after, &luns.ended, &mut unnoted.luns), revocation).0?;
-        self.warnings.extend(unnoted.revocation.clone());
+        let revocation = unnoted.revocation.note_change(self.session, self.before, &after);
+        let (ended, revocation) =
+            tokio::join!(self.note_ended_luns(&after, &luns.ended, &mut unnoted.luns), revocation);
+        ended.and(revocation)?;
+        if luns.ended.iter().any(|it| unnoted.luns.contains_key(&it.lu)) {
+            unnoted.revocation.note_unmap(self.session, self.before, &after).await?;
+        }
         begun_luns::write(self.session, &after, luns.begun_or_moved()).await?;
         let Commit::Committed(done) = store.commit(self.before, &self.increment).await? else {
             return Ok(None);
@@ -204,7 +202,7 @@ impl Attempt<'_> {
         if !names.is_empty() {
             self.warnings.push(format!(
                 "the end of a mapping could not be recorded in the image of {}, so its LUN stays reserved; take a new \
-                 backup, because an older one would bring the mapping back",
+                 backup, because an older one needs a confirmation, and would bring the mapping back",
                 first_few(names.into_values())
             ));
         }

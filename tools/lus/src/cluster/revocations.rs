@@ -4,7 +4,10 @@
 //! secret. Before such a change, a pool with disks therefore notes which map or secrets will be the first to have
 //! it. A restore after a loss asks for a confirmation if a note is newer than everything that it could compare with.
 //!
-//! A note whose change has not committed only causes a needless question.
+//! If no pool accepts the note, the [`monitors`] keep it. A note whose change has not committed only causes a needless
+//! question.
+
+pub(super) mod monitors;
 
 use std::collections::HashMap;
 use std::fmt;
@@ -18,10 +21,11 @@ use lusd_ceph::Errno;
 use tokio::task::JoinSet;
 
 use super::begun_luns;
+use super::caps::PoolNames;
 use super::session::Session;
-use crate::cli::error::Failure;
+use crate::cli::error::{Failure, Result};
 
-/// Access must be revocable while a pool hangs, so a change waits only this long for its note.
+/// Access must be revocable while a pool hangs, so a change waits only this long for the pools.
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// The next pool is tried if the earlier ones have not answered within this time.
 const NEXT_POOL_AFTER: Duration = Duration::from_millis(100);
@@ -69,6 +73,11 @@ impl Note {
         Some(Self { map: EndNote::parse(raw)?, secrets })
     }
 
+    /// Whether `old` is needless beside this note.
+    fn replaces(self, old: Self) -> bool {
+        self != old && (self.secrets == 0) == (old.secrets == 0) && !old.follows(self)
+    }
+
     fn follows(self, other: Self) -> bool {
         self.map.follows(other.map) || (self.map == other.map && self.secrets > other.secrets)
     }
@@ -85,15 +94,15 @@ impl Note {
     }
 
     /// Stores the note in a pool that has a disk of `map`. One pool is enough, because a restore reads all of them, or else
-    /// asks. Returns a warning if none has accepted it.
-    pub(crate) async fn write(self, session: &Session, map: &LusMap) -> Option<String> {
+    /// asks.
+    async fn write_in_pools(self, session: &Session, map: &LusMap) -> Result<()> {
         let pools = HashMap::<_, _>::from_iter(pools_of(map));
         let (key, mut tasks) = (if self.secrets == 0 { MAP_KEY } else { SECRETS_KEY }, JoinSet::new());
         for (turn, (name, id)) in (0..).zip(pools) {
             let name = name.to_owned();
             let (cluster, object) = (session.cluster.clone(), BeginNote::object(session.lus_pool()));
             let later =
-                move |_: &str, found: Option<Self>| found.filter(|it| it.follows(self)).or(Some(self));
+                move |_: &str, found: Option<Self>| found.filter(|it| !self.replaces(*it)).or(Some(self));
             let write = async move {
                 if turn > 0 {
                     tokio::time::sleep(NEXT_POOL_AFTER * turn).await;
@@ -103,30 +112,89 @@ impl Note {
             };
             tasks.spawn(tokio::time::timeout(TIMEOUT, write));
         }
-        let mut failure = None;
-        while let Some(Ok(done)) = tasks.join_next().await {
+        let mut result = Ok(());
+        while let Some(done) = tasks.join_next().await {
+            let done = done.expect("a write does not panic");
             match done.unwrap_or_else(|_| Err(Failure::new(Errno::ETIMEDOUT, "it does not answer"))) {
-                Ok(()) => return None,
+                Ok(()) => return Ok(()),
                 // No host can use the disks of a pool that is gone.
                 Err(gone) if gone.errno == Errno::ENOENT => {}
-                Err(other) => failure = Some(other.message),
+                failed => result = failed,
             }
         }
-        failure.map(|why| {
-            format!(
-                "no pool with disks could record this change ({why}); take a new backup, because an older one would \
-                 undo the change without asking"
-            )
-        })
+        result
+    }
+
+    /// Stores the note with the monitors, for the first pool that has a disk of `map` and still exists.
+    async fn write_to_monitors(self, session: &Session, map: &LusMap) -> Result<()> {
+        let names = PoolNames::read(session).await?;
+        let current = pools_of(map).find_map(|(name, id)| match id {
+            Some(id) => names.name(i64::try_from(id).ok()?),
+            None => names.ids().any(|id| names.name(id) == Some(name)).then_some(name),
+        });
+        match current {
+            Some(pool) => monitors::write(session, pool, self).await,
+            None => Ok(()),
+        }
     }
 }
 
-/// Writes the note that the change from `before` to `after` needs, if any. Returns a warning if that fails.
-pub(crate) async fn note_change(session: &Session, before: &LusMap, after: &LusMap) -> Option<String> {
-    // After the last disk has gone, later revocations have no pool for their notes.
-    let is_needed =
-        narrowed_lus(before, after, &before.diff(after)).is_some() || pools_of(after).next().is_none();
-    if is_needed { Note::of_map(after).write(session, before).await } else { None }
+/// Writes the notes for the attempts at one change.
+#[derive(Default)]
+pub(crate) struct Recorder {
+    /// Why no pool has accepted a note. Later attempts do not wait for the pools, or a busy map would keep the change from
+    /// committing.
+    pools_failure: Option<Failure>,
+}
+
+impl Recorder {
+    /// Stores `note` for a pool that has a disk of `map`.
+    ///
+    /// # Errors
+    /// Neither a pool nor the monitors accept it, so the change must not be made.
+    pub(crate) async fn write(&mut self, session: &Session, map: &LusMap, note: Note) -> Result<()> {
+        if self.pools_failure.is_none() {
+            self.pools_failure = note.write_in_pools(session, map).await.err();
+        }
+        let Some(pools) = &self.pools_failure else { return Ok(()) };
+        note.write_to_monitors(session, map).await.map_err(|monitors| {
+            let why = format!(
+                "the change was not made, because a restore could undo it without asking: neither a pool with disks ({}) \
+                 nor the monitors ({}) can record it; repeat it when a pool accepts writes, or with lus as client.admin",
+                pools.message, monitors.message
+            );
+            Failure::new(pools.errno, why)
+        })
+    }
+
+    /// Notes a change that has ended a mapping whose image lacks [its own note](super::ended_luns).
+    ///
+    /// # Errors
+    /// As [`write`](Self::write).
+    pub(crate) async fn note_unmap(
+        &mut self,
+        session: &Session,
+        before: &LusMap,
+        after: &LusMap,
+    ) -> Result<()> {
+        self.write(session, before, Note::of_map(after)).await
+    }
+
+    /// Writes the note that the change from `before` to `after` needs, if any.
+    ///
+    /// # Errors
+    /// As [`write`](Self::write).
+    pub(crate) async fn note_change(
+        &mut self,
+        session: &Session,
+        before: &LusMap,
+        after: &LusMap,
+    ) -> Result<()> {
+        // After the last disk has gone, later revocations have no pool for their notes.
+        let is_needed =
+            narrowed_lus(before, after, &before.diff(after)).is_some() || pools_of(after).next().is_none();
+        if is_needed { self.write(session, before, Note::of_map(after)).await } else { Ok(()) }
+    }
 }
 
 /// The name and the ID of each disk's pool. A map that is not enabled names the pools of another cluster.

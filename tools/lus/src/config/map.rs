@@ -295,13 +295,17 @@ impl RestoreArgs {
         }
         let luns = there.map.map(|before| NoteChanges::between(before, &map)).unwrap_or_default();
         if let Some(before) = there.map {
-            let (ended, begun, unnoted) = tokio::join!(
+            let mut recorder = revocations::Recorder::default();
+            let (ended, begun, revocation) = tokio::join!(
                 ended_luns::write(session, (before, &map), &luns.ended),
                 begun_luns::write(session, &map, luns.begun_or_moved()),
-                revocations::note_change(session, before, &map)
+                recorder.note_change(session, before, &map)
             );
-            warnings.extend(unnoted);
-            warnings.extend((!ended.is_empty() || begun.is_err()).then(|| losses::UNNOTED.to_owned()));
+            revocation?;
+            if !ended.is_empty() || begun.is_err() {
+                recorder.note_unmap(session, before, &map).await?;
+                warnings.push(losses::UNNOTED.to_owned());
+            }
         }
         let notified = store.replace(over, map.clone(), &increment).await?;
         // The leader archives it too, but the map could be lost or replaced before there is one.

@@ -71,9 +71,13 @@ impl Site {
 
     /// Creates a user that may change the map, but cannot reach the images. Returns its name, and the options for it.
     fn user_without_images(&self) -> (String, String) {
+        self.user_with_monitor_caps("allow rw")
+    }
+
+    fn user_with_monitor_caps(&self, mon: &str) -> (String, String) {
         let (user, osd) =
             (format!("client.{}", unique("user")), format!("allow rwx pool={}", self.f.map_pool));
-        let caps = json!(["mon", "allow r", "osd", osd]);
+        let caps = json!(["mon", mon, "osd", osd]);
         let keyring = self.f.mon(json!({"prefix": "auth get-or-create", "entity": user, "caps": caps}));
         std::fs::write(self.path("keyring"), keyring).unwrap();
         let options = format!("--name {user} --keyring {}", self.path("keyring"));
@@ -436,6 +440,7 @@ fn apply_asks_before_a_new_disk_gets_the_data_of_an_old_image() {
         ", serial: label".to_owned(),
         format!(", id: {}", Uuid::new_v4()),
         ", image_id: deadbeef12".to_owned(),
+        format!(", image_id: deadbeef12@{}", Uuid::max()),
     ] {
         assert!(apply(&format!(", size: 8M{identity}")).failure(17).contains("exists and has data"));
     }
@@ -484,6 +489,58 @@ fn restore_without_a_daemon_asks_only_if_access_was_narrowed_after_the_backup() 
         site.run(&format!("{restore}{}", if asks { " --confirm wider-access" } else { "" }));
         assert_eq!(site.luns().is_empty(), !asks && change.contains("unmap"), "{change}");
     }
+}
+
+#[test]
+fn monitors_record_a_revocation_that_no_pool_accepts_or_else_it_is_refused() {
+    let changes = [
+        format!("host rm {TARGET} {HOST} {SURE}"),
+        format!("host auth set {TARGET} {HOST}"),
+        format!("lun unmap {TARGET} DISK"),
+    ];
+    for change in changes {
+        let mut site = Site::new();
+        site.run(&format!("host add {TARGET} {HOST}"));
+        let change = change.replace("DISK", &site.mapped("revoked", TARGET, ""));
+        site.back_up("nightly");
+        let state = || {
+            ["dump".to_owned(), format!("host ls {TARGET}")].map(|line| site.f.lus(&line).data().to_owned())
+        };
+        let before = state();
+        for (mon, is_recorded) in [("allow r", false), ("allow rw", true)] {
+            let (user, options) = site.user_with_monitor_caps(mon);
+            let output = site.f.lus(&format!("{options} {change}"));
+            site.f.mon(json!({"prefix": "auth del", "entity": user}));
+            assert_eq!(output.code == 0, is_recorded, "{output:?}");
+            assert_eq!(output.stderr.contains("nor the monitors"), !is_recorded, "{output:?}");
+            assert_eq!(state() != before, is_recorded, "{change}");
+        }
+        site.lose_map();
+        let pool = site.f.runtime.block_on(site.f.cluster().pool(&site.f.map_pool, Some(SECRETS_NAMESPACE)));
+        let _ = site.f.runtime.block_on(pool.unwrap().write(SECRETS_OBJECT, WriteOp::new().remove()));
+        let restore = format!("map restore {} {OTHER_POOLS}", site.path("nightly"));
+        assert!(site.f.lus(&restore).failure(1).contains("access that was revoked"), "{change}");
+    }
+}
+
+#[test]
+fn monitors_drop_outdated_revocations_but_keep_the_newest() {
+    let mut site = Site::new();
+    site.disk("revoked");
+    let hosts = Vec::from_iter((0..10).map(|number| format!("{HOST}{number}")));
+    site.run(&format!("host add {TARGET} {}", hosts.join(" ")));
+    let (user, options) = site.user_without_images();
+    for host in &hosts {
+        site.back_up("latest");
+        site.run(&format!("{options} host rm {TARGET} {host} {SURE}"));
+    }
+    site.f.mon(json!({"prefix": "auth del", "entity": user}));
+    let keys = site.f.mon(json!({"prefix": "osd pool application get", "pool": IMAGES}));
+    let keys = String::from_utf8(keys).unwrap();
+    assert_eq!(keys.matches(&format!("\"{}\"", site.f.map_pool)).count(), 2, "{keys}");
+    site.lose_map();
+    let restore = format!("map restore {} {OTHER_POOLS}", site.path("latest"));
+    assert!(site.f.lus(&restore).failure(1).contains("access that was revoked"));
 }
 
 #[test]

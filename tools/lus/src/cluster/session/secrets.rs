@@ -11,7 +11,7 @@ use lusd_ceph::Errno;
 use super::{Session, waiting};
 use crate::access::auth::ACK_TIMEOUT;
 use crate::cli::error::{Failure, Result};
-use crate::cli::output::{count, print_stderr};
+use crate::cli::output::count;
 use crate::cluster::revocations;
 
 /// From this version on, a daemon reads the secrets before it admits a new host.
@@ -74,7 +74,7 @@ impl Session {
     /// Updates the CHAP secrets, and records those that go as withdrawn. Returns the number of watchers that did not acknowledge the update in time.
     ///
     /// # Errors
-    /// `step` rejects the update, or the secrets cannot be read or written.
+    /// `step` rejects the update, it cannot be recorded, or the secrets cannot be read or written.
     pub(crate) async fn change_secrets(
         &self,
         mut step: impl FnMut(&Secrets) -> std::result::Result<Option<Secrets>, SecretsChangeError>,
@@ -85,7 +85,7 @@ impl Session {
             && let Ok(map) = waiting("the LUS map", self.store.latest()).await
         {
             let note = revocations::Note::of_secrets(&map, next.version());
-            note.write(self, &map).await.into_iter().for_each(print_stderr);
+            revocations::Recorder::default().write(self, &map, note).await?;
         }
         self.restore_secrets(step).await
     }

@@ -19,8 +19,9 @@ use crate::cluster::{begun_luns, ended_luns};
 
 /// How long a restore waits for the next image to answer. It withholds the mappings of the others.
 const TIMEOUT: Duration = Duration::from_secs(20);
-const LOST_REVOCATION: &str = "a host was removed, a rule was narrowed or a secret was changed after the backup, and no daemon has \
-                               stored that change, so the restore may bring back access that was revoked";
+const LOST_REVOCATION: &str = "a host was removed, a rule was narrowed, a secret was changed or a disk of a failing pool was \
+                               unmapped after the backup, and no daemon has stored that change, so the restore may bring \
+                               back access that was revoked";
 
 /// Returns `restored` without the mappings that may have ended since `backup`, and a message for each. The mappings that are
 /// also in `current`, an up-to-date map, stay. The numbers that were mapped since `backup` are held, or else `risks` says

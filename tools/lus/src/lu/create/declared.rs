@@ -256,9 +256,8 @@ impl<'a> Images<'a> {
         {
             wait_for_release(self.session, id, spec).await?;
         }
-        // The images of another cluster's export have been copied, and so have other IDs here.
-        let is_foreign = |fsid: &String| fsid != self.session.cluster.fsid();
-        let is_named = |it: &ImageRef| it.id == image_id || it.cluster.as_ref().is_some_and(is_foreign);
+        let is_local = |fsid: &String| fsid == self.session.cluster.fsid();
+        let is_named = |it: &ImageRef| it.id == image_id && it.cluster.as_ref().is_none_or(is_local);
         found.has_old_data = disk.size.is_some()
             && !disk.image.as_ref().is_some_and(is_named)
             && !provenance::has_had_identity(disk, &pool, &image_id).await?
