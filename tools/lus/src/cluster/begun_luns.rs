@@ -139,7 +139,7 @@ pub(crate) async fn read(session: &Session, backup: &Backup) -> Result<Found> {
             }
         }
     }
-    revocations.extend(revocations::monitors::read(session).await?.into_iter().map(|(_, note)| note));
+    revocations.extend(revocations::monitors::read(session).await?);
     // Nothing shows whether a removed pool has had disks, so each one counts.
     let removed = removed_pools(session).await?.since(backup.removed_pools(), |id| pools.name(id).is_some());
     unread.extend(

@@ -15,8 +15,7 @@ use std::time::Duration;
 
 use lus_map::access::narrowed_lus;
 use lus_map::begun_luns::BeginNote;
-use lus_map::ended_luns::EndNote;
-use lus_map::{Backend, LusMap};
+use lus_map::{Backend, LusMap, Timestamp};
 use lusd_ceph::Errno;
 use tokio::task::JoinSet;
 
@@ -29,6 +28,8 @@ use crate::cli::error::{Failure, Result};
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// The next pool is tried if the earlier ones have not answered within this time.
 const NEXT_POOL_AFTER: Duration = Duration::from_millis(100);
+/// A [`Recorder`]'s second note is this far ahead. A backup from these epochs needs a confirmation.
+const EPOCHS_AHEAD: u64 = 16;
 /// The omap keys of the notes, in the object that also has the [`BeginNote`]s.
 const MAP_KEY: &str = "revoked/map";
 const SECRETS_KEY: &str = "revoked/secrets";
@@ -36,8 +37,10 @@ const SECRETS_KEY: &str = "revoked/secrets";
 /// The latest revocation of one kind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Note {
-    /// The first map with the change, or the map at the time of a change of the secrets.
-    map: EndNote,
+    /// When the map was created or restored.
+    created: Timestamp,
+    /// The first epoch with the change, or the epoch at the time of a change of the secrets.
+    epoch: u64,
     /// The first version of the secrets with the change, or 0 for a change of the map.
     secrets: u64,
 }
@@ -55,12 +58,12 @@ pub(crate) struct Known<'a> {
 impl Note {
     /// The note for a change that leads to `map`.
     fn of_map(map: &LusMap) -> Self {
-        Self { map: EndNote::of(map), secrets: 0 }
+        Self::of_secrets(map, 0)
     }
 
     /// The note for a change that leads to `version` of the secrets, while `map` is current.
     pub(crate) fn of_secrets(map: &LusMap, version: u64) -> Self {
-        Self { map: EndNote::of(map), secrets: version }
+        Self { created: map.meta().created, epoch: map.epoch().0, secrets: version }
     }
 
     /// Returns the notes among the entries of a pool's object.
@@ -69,8 +72,17 @@ impl Note {
     }
 
     fn parse(raw: &[u8]) -> Option<Self> {
-        let secrets = str::from_utf8(raw).ok()?.split(' ').nth(2)?.parse().ok()?;
-        Some(Self { map: EndNote::parse(raw)?, secrets })
+        let mut numbers = str::from_utf8(raw).ok()?.split(' ').map(|word| word.parse().ok());
+        Some(Self {
+            created: Timestamp(numbers.next()??),
+            epoch: numbers.next()??,
+            secrets: numbers.next()??,
+        })
+    }
+
+    /// The note for the same change, if it is made up to `epochs` later.
+    fn ahead(self, epochs: u64) -> Self {
+        Self { epoch: self.epoch.saturating_add(epochs), ..self }
     }
 
     /// Whether `old` is needless beside this note.
@@ -79,13 +91,14 @@ impl Note {
     }
 
     fn follows(self, other: Self) -> bool {
-        self.map.follows(other.map) || (self.map == other.map && self.secrets > other.secrets)
+        self.created == other.created && (self.epoch, self.secrets) > (other.epoch, other.secrets)
     }
 
     /// Whether a restore cannot see this change.
     pub(crate) fn is_lost(self, known: &Known<'_>) -> bool {
         let lacks = |map: &LusMap| {
-            self.map.may_be_newer_than(map) || self.follows(Self::of_secrets(map, known.saved_secrets))
+            let saved = Self::of_secrets(map, known.saved_secrets);
+            self.epoch > saved.epoch || self.created > saved.created || self.follows(saved)
         };
         match self.secrets {
             0 => known.maps.iter().all(|map| lacks(map)),
@@ -99,7 +112,7 @@ impl Note {
         let pools = HashMap::<_, _>::from_iter(pools_of(map));
         let (key, mut tasks) = (if self.secrets == 0 { MAP_KEY } else { SECRETS_KEY }, JoinSet::new());
         for (turn, (name, id)) in (0..).zip(pools) {
-            let name = name.to_owned();
+            let (name, opened) = (name.to_owned(), name.to_owned());
             let (cluster, object) = (session.cluster.clone(), BeginNote::object(session.lus_pool()));
             let later =
                 move |_: &str, found: Option<Self>| found.filter(|it| !self.replaces(*it)).or(Some(self));
@@ -107,19 +120,19 @@ impl Note {
                 if turn > 0 {
                     tokio::time::sleep(NEXT_POOL_AFTER * turn).await;
                 }
-                let pool = begun_luns::open(&cluster, id, &name).await?;
+                let pool = begun_luns::open(&cluster, id, &opened).await?;
                 begun_luns::update(&pool, &object, &[key.to_owned()], Self::parse, later).await
             };
-            tasks.spawn(tokio::time::timeout(TIMEOUT, write));
+            tasks.spawn(async move { (name, tokio::time::timeout(TIMEOUT, write).await) });
         }
         let mut result = Ok(());
         while let Some(done) = tasks.join_next().await {
-            let done = done.expect("a write does not panic");
+            let (name, done) = done.expect("a write does not panic");
             match done.unwrap_or_else(|_| Err(Failure::new(Errno::ETIMEDOUT, "it does not answer"))) {
                 Ok(()) => return Ok(()),
                 // No host can use the disks of a pool that is gone.
                 Err(gone) if gone.errno == Errno::ENOENT => {}
-                failed => result = failed,
+                Err(it) => result = Err(Failure::new(it.errno, format!("{name}: {}", it.message))),
             }
         }
         result
@@ -140,31 +153,49 @@ impl Note {
 }
 
 /// Writes the notes for the attempts at one change.
+///
+/// A busy map changes faster than a failing pool or the monitors answer. So later attempts do not wait for pools that have
+/// failed, and note a map that is some epochs ahead.
 #[derive(Default)]
 pub(crate) struct Recorder {
-    /// Why no pool has accepted a note. Later attempts do not wait for the pools, or a busy map would keep the change from
-    /// committing.
+    /// Why no pool has accepted a note.
     pools_failure: Option<Failure>,
+    written: Option<Note>,
+    epochs_ahead: u64,
 }
 
 impl Recorder {
-    /// Stores `note` for a pool that has a disk of `map`.
+    /// Stores `note` for a pool that has a disk of `map`, unless an earlier note covers it. Returns whether that has needed
+    /// the monitors, so that the map may have changed meanwhile.
     ///
     /// # Errors
     /// Neither a pool nor the monitors accept it, so the change must not be made.
-    pub(crate) async fn write(&mut self, session: &Session, map: &LusMap, note: Note) -> Result<()> {
+    pub(crate) async fn write(&mut self, session: &Session, map: &LusMap, note: Note) -> Result<bool> {
+        if self.written.is_some_and(|it| it == note || (it.follows(note) && it.secrets >= note.secrets)) {
+            return Ok(false);
+        }
         if self.pools_failure.is_none() {
             self.pools_failure = note.write_in_pools(session, map).await.err();
         }
-        let Some(pools) = &self.pools_failure else { return Ok(()) };
+        let Some(pools) = &self.pools_failure else {
+            self.written = Some(note);
+            return Ok(false);
+        };
+        let note = note.ahead(self.epochs_ahead);
         note.write_to_monitors(session, map).await.map_err(|monitors| {
+            let (cause, user) = match monitors.errno {
+                Errno::EACCES => ("this user may not change pools", ", or with lus as client.admin"),
+                _ => (monitors.message.as_str(), ""),
+            };
             let why = format!(
-                "the change was not made, because a restore could undo it without asking: neither a pool with disks ({}) \
-                 nor the monitors ({}) can record it; repeat it when a pool accepts writes, or with lus as client.admin",
-                pools.message, monitors.message
+                "the change is refused, because a restore could undo it without asking: neither a pool with disks ({}) \
+                 nor the monitors ({cause}) can record it; repeat it when that pool accepts writes{user}",
+                pools.message
             );
             Failure::new(pools.errno, why)
-        })
+        })?;
+        (self.written, self.epochs_ahead) = (Some(note), EPOCHS_AHEAD.max(self.epochs_ahead * 2));
+        Ok(true)
     }
 
     /// Notes a change that has ended a mapping whose image lacks [its own note](super::ended_luns).
@@ -177,7 +208,7 @@ impl Recorder {
         before: &LusMap,
         after: &LusMap,
     ) -> Result<()> {
-        self.write(session, before, Note::of_map(after)).await
+        self.write(session, before, Note::of_map(after)).await.map(drop)
     }
 
     /// Writes the note that the change from `before` to `after` needs, if any.
@@ -193,7 +224,7 @@ impl Recorder {
         // After the last disk has gone, later revocations have no pool for their notes.
         let is_needed =
             narrowed_lus(before, after, &before.diff(after)).is_some() || pools_of(after).next().is_none();
-        if is_needed { self.write(session, before, Note::of_map(after)).await } else { Ok(()) }
+        if is_needed { self.write(session, before, Note::of_map(after)).await.map(drop) } else { Ok(()) }
     }
 }
 
@@ -207,7 +238,7 @@ fn pools_of(map: &LusMap) -> impl Iterator<Item = (&str, Option<u64>)> {
 
 impl fmt::Display for Note {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} {}", self.map, self.secrets)
+        write!(f, "{} {} {}", self.created.0, self.epoch, self.secrets)
     }
 }
 

@@ -269,6 +269,10 @@ impl RestoreArgs {
                 backup.map().modified()
             ));
         }
+        let mut recorder = revocations::Recorder::default();
+        if let Some(before) = there.map {
+            recorder.note_change(session, before, &map).await?;
+        }
         // Restore the secrets first, so that a host that needs CHAP can never log in without it.
         secrets.apply(session).await?;
         let locks = secrets.remaining_locks(session, backup.map()).await;
@@ -295,7 +299,6 @@ impl RestoreArgs {
         }
         let luns = there.map.map(|before| NoteChanges::between(before, &map)).unwrap_or_default();
         if let Some(before) = there.map {
-            let mut recorder = revocations::Recorder::default();
             let (ended, begun, revocation) = tokio::join!(
                 ended_luns::write(session, (before, &map), &luns.ended),
                 begun_luns::write(session, &map, luns.begun_or_moved()),

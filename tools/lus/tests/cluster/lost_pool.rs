@@ -17,6 +17,7 @@ use crate::support::{Fixture, IMAGES, OTHER_POOLS, rbd, unique};
 const TARGET: &str = "iqn.2026-11.io.lus:lost";
 const HOST: &str = "iqn.2026-11.com.example:host";
 const SURE: &str = "--yes-i-really-mean-it";
+const REVOKED: &str = "access that was revoked";
 
 struct Site {
     f: Fixture,
@@ -62,6 +63,12 @@ impl Site {
 
     fn restore(&self, file: &str) -> String {
         self.run(&format!("map restore {} {SURE}", self.path(file)))
+    }
+
+    #[track_caller]
+    fn restore_asks_about_a_revocation(&self, file: &str) {
+        let refused = self.f.lus(&format!("map restore {} --confirm data-loss", self.path(file)));
+        assert!(refused.failure(1).contains(REVOKED), "{refused:?}");
     }
 
     fn lose_map(&self) {
@@ -229,7 +236,9 @@ fn restore_asks_if_the_notes_of_a_pool_are_removed_or_cannot_be_read() {
     site.f.mon(json!({"prefix": "auth del", "entity": user}));
     assert!(unread.failure(1).contains("since the backup are unknown"), "{unread:?}");
     assert!(site.f.lus(&restore).failure(1).contains("that the cluster has removed"));
-    site.run(&format!("{restore} --confirm data-loss"));
+    let refused = site.f.lus(&format!("{restore} --confirm data-loss"));
+    assert!(refused.failure(1).contains("may have recorded a revocation"), "{refused:?}");
+    site.run(&format!("{restore} {OTHER_POOLS}"));
 }
 
 #[test]
@@ -444,6 +453,8 @@ fn apply_asks_before_a_new_disk_gets_the_data_of_an_old_image() {
     ] {
         assert!(apply(&format!(", size: 8M{identity}")).failure(17).contains("exists and has data"));
     }
+    let foreign = apply(&format!(", image_id: deadbeef12@{}", Uuid::max()));
+    assert!(foreign.failure(17).contains("from another cluster"), "{foreign:?}");
     apply("").data();
     let wwn = site.f.lus(&format!("lu info {disk} -f json")).json()["wwn"].clone();
     site.run(&format!("lu rm {disk} --keep-image {SURE}"));
@@ -482,11 +493,11 @@ fn restore_without_a_daemon_asks_only_if_access_was_narrowed_after_the_backup() 
         let secrets = site.f.cluster().pool(&site.f.map_pool, Some(SECRETS_NAMESPACE));
         let secrets = site.f.runtime.block_on(secrets).unwrap();
         site.f.runtime.block_on(secrets.write(SECRETS_OBJECT, WriteOp::new().remove())).unwrap();
-        let restore = format!("map restore {} {OTHER_POOLS}", site.path("nightly"));
         if asks {
-            assert!(site.f.lus(&restore).failure(1).contains("access that was revoked"), "{change}");
+            site.restore_asks_about_a_revocation("nightly");
         }
-        site.run(&format!("{restore}{}", if asks { " --confirm wider-access" } else { "" }));
+        let said = site.run(&format!("map restore {} {OTHER_POOLS}", site.path("nightly")));
+        assert_eq!(said.contains(REVOKED), asks, "{change}: {said}");
         assert_eq!(site.luns().is_empty(), !asks && change.contains("unmap"), "{change}");
     }
 }
@@ -518,8 +529,7 @@ fn monitors_record_a_revocation_that_no_pool_accepts_or_else_it_is_refused() {
         site.lose_map();
         let pool = site.f.runtime.block_on(site.f.cluster().pool(&site.f.map_pool, Some(SECRETS_NAMESPACE)));
         let _ = site.f.runtime.block_on(pool.unwrap().write(SECRETS_OBJECT, WriteOp::new().remove()));
-        let restore = format!("map restore {} {OTHER_POOLS}", site.path("nightly"));
-        assert!(site.f.lus(&restore).failure(1).contains("access that was revoked"), "{change}");
+        site.restore_asks_about_a_revocation("nightly");
     }
 }
 
@@ -537,10 +547,25 @@ fn monitors_drop_outdated_revocations_but_keep_the_newest() {
     site.f.mon(json!({"prefix": "auth del", "entity": user}));
     let keys = site.f.mon(json!({"prefix": "osd pool application get", "pool": IMAGES}));
     let keys = String::from_utf8(keys).unwrap();
-    assert_eq!(keys.matches(&format!("\"{}\"", site.f.map_pool)).count(), 2, "{keys}");
+    assert_eq!(keys.matches(&format!("\"{}\"", site.f.map_pool)).count(), 8, "{keys}");
     site.lose_map();
-    let restore = format!("map restore {} {OTHER_POOLS}", site.path("latest"));
-    assert!(site.f.lus(&restore).failure(1).contains("access that was revoked"));
+    site.restore_asks_about_a_revocation("latest");
+}
+
+#[test]
+fn revocation_that_needs_the_monitors_commits_while_the_map_is_busy() {
+    let mut site = Site::new();
+    site.disk("revoked");
+    site.run(&format!("host add {TARGET} {HOST}"));
+    let (user, options) = site.user_without_images();
+    std::thread::scope(|scope| {
+        let removal = scope.spawn(|| site.run(&format!("{options} host rm {TARGET} {HOST} {SURE}")));
+        for number in (0..100).take_while(|_| !removal.is_finished()) {
+            site.run(&format!("host add {TARGET} {HOST}{number}"));
+        }
+        assert!(removal.is_finished(), "the removal has waited for 100 other changes");
+    });
+    site.f.mon(json!({"prefix": "auth del", "entity": user}));
 }
 
 #[test]
@@ -578,11 +603,8 @@ fn restore_compares_with_the_newest_copy_of_a_daemon_and_offers_it() {
     let refused = site.f.lus(&format!("map restore {}", site.path("nightly")));
     assert!([HOST, "lus.b still has"].iter().all(|it| refused.failure(1).contains(it)), "{refused:?}");
     site.run(&save);
-    assert!(
-        !site
-            .run(&format!("map restore {} {OTHER_POOLS}", site.path("newest")))
-            .contains("no map to compare")
-    );
+    let said = site.run(&format!("map restore {} {OTHER_POOLS}", site.path("newest")));
+    assert!(["no map to compare", "still has", REVOKED].iter().all(|it| !said.contains(it)), "{said}");
     assert!(!site.f.lus(&format!("host ls {TARGET}")).data().contains(HOST));
     assert!(site.f.runtime.block_on(copies.all()).unwrap().is_empty());
 }

@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 /// The pool for test images.
 pub const IMAGES: &str = "rbd";
 /// Lets a restore after a loss pass, although other tests have removed their pools since its backup.
-pub const OTHER_POOLS: &str = "--confirm data-loss";
+pub const OTHER_POOLS: &str = "--confirm data-loss,wider-access";
 
 /// Timeout for shutting down a test's RADOS client.
 const SHUTDOWN_WAIT: Duration = Duration::from_secs(10);

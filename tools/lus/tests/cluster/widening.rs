@@ -58,7 +58,11 @@ fn stored_keys_stand_in_for_a_lost_map() {
     assert!(refusal.contains(ENDS_TLS) && refusal.contains("admits host 'nqn.retired'"), "{refusal}");
     fs::write(&spec, "targets: [{name: nqn.s, hosts: [nqn.h]}]\n").unwrap();
     assert!(f.lus(&format!("apply -i {spec}")).failure(1).contains(ENDS_TLS));
-    assert!(run(&f, &format!("map restore {new} {OTHER_POOLS}")).contains("revoke it again"));
+    let said = run(&f, &format!("map restore {new} {OTHER_POOLS}"));
+    assert!(
+        said.contains("revoke it again") && !said.contains(ENDS_TLS) && !said.contains("admits"),
+        "{said}"
+    );
     assert!(
         run(&f, &format!("host rm nqn.s nqn.h {YES}; host add nqn.s nqn.h"))
             .contains("keeps the TLS requirement")

@@ -80,12 +80,14 @@ impl Session {
         mut step: impl FnMut(&Secrets) -> std::result::Result<Option<Secrets>, SecretsChangeError>,
     ) -> Result<usize> {
         self.require_secrets().await?;
-        let stored = self.secrets().await?.unwrap_or_else(|| Secrets::new(Default::default()));
-        if let Ok(Some(next)) = step(&stored)
-            && let Ok(map) = waiting("the LUS map", self.store.latest()).await
-        {
-            let note = revocations::Note::of_secrets(&map, next.version());
-            revocations::Recorder::default().write(self, &map, note).await?;
+        let mut recorder = revocations::Recorder::default();
+        loop {
+            let stored = self.secrets().await?.unwrap_or_else(|| Secrets::new(Default::default()));
+            let Ok(Some(next)) = step(&stored) else { break };
+            let Ok(map) = waiting("the LUS map", self.store.latest()).await else { break };
+            if !recorder.write(self, &map, revocations::Note::of_secrets(&map, next.version())).await? {
+                break;
+            }
         }
         self.restore_secrets(step).await
     }

@@ -22,6 +22,8 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 const LOST_REVOCATION: &str = "a host was removed, a rule was narrowed, a secret was changed or a disk of a failing pool was \
                                unmapped after the backup, and no daemon has stored that change, so the restore may bring \
                                back access that was revoked";
+const UNREAD_REVOCATION: &str = "a pool that is removed or unreadable may have recorded a revocation since the backup, also for \
+                                 the disks of other pools; after the restore, check the hosts, rules and secrets";
 
 /// Returns `restored` without the mappings that may have ended since `backup`, and a message for each. The mappings that are
 /// also in `current`, an up-to-date map, stay. The numbers that were mapped since `backup` are held, or else `risks` says
@@ -49,6 +51,8 @@ pub(super) async fn withhold(
     let begun_luns::Found { begun: mut newer, revocations, unread } = begun?;
     let is_widened = revocations.iter().any(|note| note.is_lost(known));
     risks.add_if_any(Risk::WiderAccess, is_widened.then(|| LOST_REVOCATION.to_owned()));
+    let may_be_widened = !is_widened && !unread.is_empty() && restored.targets().next().is_some();
+    risks.add_if_any(Risk::WiderAccess, may_be_widened.then(|| UNREAD_REVOCATION.to_owned()));
     risks.add_if_any(Risk::DataLoss, describe_unread(unread));
     let reused = newer.iter().flat_map(|note| note.overlapping(&restored).filter(|it| it.lu != note.lu));
     let reused = HashSet::<_>::from_iter(reused.map(LunMapping::key));

@@ -102,9 +102,12 @@ impl ApplyArgs {
             );
         }
         for disk in &found.adopted {
+            let advice = match declared::is_foreign(session, disk) {
+                true => "the entry is from another cluster, so check that the image is a copy of that disk",
+                false => "to use that data, omit the size, or else choose another name",
+            };
             let why = format!(
-                "image {} exists and has data, which the disk's hosts would get; to use that data, omit the size, or else \
-                 choose another name",
+                "image {} exists and has data, which the disk's hosts would get; {advice}",
                 disk.name
             );
             risks.add(Risk::WiderAccess, disk.line, Errno::EEXIST, why);

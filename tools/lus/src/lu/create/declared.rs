@@ -8,7 +8,7 @@ use lus_map::caps::{PoolAccess, PoolNamespace};
 use lus_map::change::lu::AddLu;
 use lus_map::operation::{Operation, check};
 use lus_map::{Backend, DaemonId, ImageSpec, Lu, LuName, LusMap, Refusal};
-use lus_spec::model::{Disk, ImageRef, State};
+use lus_spec::model::{Disk, State};
 use lus_spec::plan::{Disks, NewDisk};
 use lus_spec::{ImageFacts, Spellings, exact_size};
 use lusd_ceph::{Errno, Image, ImageLocation, Pool, ReadOp};
@@ -39,7 +39,7 @@ pub(crate) struct Inspected {
     pub(crate) image: Option<ImageFacts>,
     /// Whether the image is yet to be created.
     pub(crate) is_missing: bool,
-    /// Whether the entry could describe a new disk, but its image has data.
+    /// Whether the entry could describe a new disk or is from another cluster, but its image has data.
     pub(crate) has_old_data: bool,
     /// Messages for the user.
     pub(crate) notes: Vec<String>,
@@ -256,10 +256,8 @@ impl<'a> Images<'a> {
         {
             wait_for_release(self.session, id, spec).await?;
         }
-        let is_local = |fsid: &String| fsid == self.session.cluster.fsid();
-        let is_named = |it: &ImageRef| it.id == image_id && it.cluster.as_ref().is_none_or(is_local);
-        found.has_old_data = disk.size.is_some()
-            && !disk.image.as_ref().is_some_and(is_named)
+        let is_named = disk.image.as_ref().is_some_and(|it| it.id == image_id);
+        found.has_old_data = (is_foreign(self.session, disk) || (disk.size.is_some() && !is_named))
             && !provenance::has_had_identity(disk, &pool, &image_id).await?
             && !is_empty_image(&pool, spec, &image_id).await?;
         found.new = new(&identity, &image_id, format!("existing image of {}", exact_size(size)));
@@ -312,6 +310,14 @@ impl<'a> Images<'a> {
             validate_image(self.session, &self.names, &pool, spec, request.block_size).await?.backend;
         Ok(())
     }
+}
+
+/// Whether the entry is from another cluster's export.
+pub(crate) fn is_foreign(session: &Session, disk: &Disk) -> bool {
+    disk.image
+        .as_ref()
+        .and_then(|it| it.cluster.as_deref())
+        .is_some_and(|fsid| fsid != session.cluster.fsid())
 }
 
 fn has_identity(disk: &Disk) -> bool {
