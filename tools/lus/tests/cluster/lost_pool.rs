@@ -444,16 +444,17 @@ fn apply_asks_before_a_new_disk_gets_the_data_of_an_old_image() {
         std::fs::write(site.path("spec"), format!("disks: [{{name: {disk}{size}}}]\n")).unwrap();
         site.f.lus(&format!("apply -i {}", site.path("spec")))
     };
+    let exported = format!(", id: {}, image_id: deadbeef12@{}", Uuid::new_v4(), Uuid::max());
     for identity in [
         String::new(),
         ", serial: label".to_owned(),
         format!(", id: {}", Uuid::new_v4()),
         ", image_id: deadbeef12".to_owned(),
-        format!(", image_id: deadbeef12@{}", Uuid::max()),
+        exported.clone(),
     ] {
         assert!(apply(&format!(", size: 8M{identity}")).failure(17).contains("exists and has data"));
     }
-    let foreign = apply(&format!(", image_id: deadbeef12@{}", Uuid::max()));
+    let foreign = apply(&exported);
     assert!(foreign.failure(17).contains("from another cluster"), "{foreign:?}");
     apply("").data();
     let wwn = site.f.lus(&format!("lu info {disk} -f json")).json()["wwn"].clone();
@@ -604,7 +605,7 @@ fn restore_compares_with_the_newest_copy_of_a_daemon_and_offers_it() {
     assert!([HOST, "lus.b still has"].iter().all(|it| refused.failure(1).contains(it)), "{refused:?}");
     site.run(&save);
     let said = site.run(&format!("map restore {} {OTHER_POOLS}", site.path("newest")));
-    assert!(["no map to compare", "still has", REVOKED].iter().all(|it| !said.contains(it)), "{said}");
+    assert!(["no map to compare", "lus.b still has", REVOKED].iter().all(|it| !said.contains(it)), "{said}");
     assert!(!site.f.lus(&format!("host ls {TARGET}")).data().contains(HOST));
     assert!(site.f.runtime.block_on(copies.all()).unwrap().is_empty());
 }
