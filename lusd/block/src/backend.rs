@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use lusd_completion::{Errno, Mapped};
+use smallvec::SmallVec;
 
 use crate::backend::context::ShardContext;
 
@@ -102,6 +103,26 @@ pub fn shared(backend: impl Backend) -> SharedBackend {
     Arc::new(Box::new(backend))
 }
 
+/// The limits of a request that a shard merges from adjacent commands, in bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MergeLimits {
+    /// No merged request crosses a multiple of this.
+    pub boundary: u64,
+    /// The length of the longest merged read.
+    pub read_max: u64,
+    /// The length of the longest merged write.
+    pub write_max: u64,
+}
+
+impl MergeLimits {
+    pub(crate) fn bytes_max(self, is_write: bool) -> u64 {
+        if is_write { self.write_max } else { self.read_max }.min(self.boundary)
+    }
+}
+
+/// The data of a merged write, in the order of the offsets.
+pub type WriteParts = SmallVec<[Bytes; 2]>;
+
 /// The result of [`Backend::prepare_write`].
 pub type Preparation = Box<dyn Send>;
 
@@ -111,6 +132,22 @@ pub trait Backend: Any + Send + Sync {
     /// Starts `op` without blocking. [`Submitted::Pending`] promises exactly one completion under `token` on `shard`, which is the
     /// calling shard.
     fn submit(&self, shard: &ShardContext, op: Primitive, token: u64) -> Submitted;
+
+    /// The limits within which adjacent commands should be one request now, or `None` if they should not.
+    fn merge_limits(&self) -> Option<MergeLimits> {
+        None
+    }
+
+    /// Like [`submit`](Self::submit), for adjacent writes that begin at `offset`.
+    fn submit_merged_write(
+        &self,
+        shard: &ShardContext,
+        offset: u64,
+        parts: WriteParts,
+        token: u64,
+    ) -> Submitted {
+        self.submit(shard, Primitive::Write { offset, data: parts.concat().into() }, token)
+    }
 
     /// Whether reads allocate a buffer. If so, the task layer reserves buffer space before it submits a read.
     fn read_needs_buffer(&self) -> bool {

@@ -12,8 +12,10 @@ pub mod broadcast;
 pub mod in_flight;
 pub mod inbox;
 mod jobs;
+mod merge;
 pub mod operations;
 pub mod slow_scan;
+mod streams;
 
 use std::any::Any;
 use std::cell::{Cell, RefCell};
@@ -35,6 +37,7 @@ use tracing::{error, warn};
 
 use self::in_flight::JobInfo;
 pub use self::jobs::CopyRequest;
+use self::merge::Merger;
 use self::operations::Op;
 use self::slow_scan::{SLOW_OP_SCAN_INTERVAL, UnresponsiveLus};
 pub use crate::backend::context::ShardContext;
@@ -149,7 +152,7 @@ fn run(
                 let _ = answer.send(());
             }
         });
-        let [clock, broadcasts] = shard.spawn_background();
+        let [clock, broadcasts, batches] = shard.spawn_background();
         while let Some(accepted) = incoming.recv().await {
             shard.spawn(accepted.serve(shard.clone()));
             // Yield, so that during a login flood the connections that were evicted to make room can close as fast as
@@ -160,7 +163,7 @@ fn run(
         while shard.busy.get() > 0 || !shard.ops.borrow().is_empty() {
             let _ = tokio::time::timeout(SHARD_TICK, shard.idle.notified()).await;
         }
-        for task in [reactor, pings, clock, broadcasts] {
+        for task in [reactor, pings, clock, broadcasts, batches] {
             task.abort();
         }
         shard.service.broadcast.close(index);
@@ -233,6 +236,7 @@ pub struct Shard {
     /// Abort handles of the EXTENDED COPY commands running on this shard.
     copies: RefCell<Vec<Rc<CopyAbort>>>,
     steps: Steps,
+    merger: Merger,
     /// Number of running connections and jobs. The shard does not exit until it reaches zero.
     busy: Cell<usize>,
     front_ends: RefCell<Vec<Rc<dyn Any>>>,
@@ -263,6 +267,7 @@ impl Shard {
             index,
             service,
             steps: Steps::new(context(me.clone())),
+            merger: Merger::default(),
             context: context(me.clone()),
             ops: RefCell::new(Slab::new()),
             jobs: RefCell::default(),
@@ -277,12 +282,13 @@ impl Shard {
         })
     }
 
-    /// Spawns the tasks that run the shard's timer and answer broadcasts. [`ShardHandle::start`] calls this, and so
-    /// does a simulation that runs several shards on one thread.
-    pub fn spawn_background(self: &Rc<Self>) -> [tokio::task::JoinHandle<()>; 2] {
+    /// Spawns the tasks that run the shard's timer, answer broadcasts and send batches. [`ShardHandle::start`] calls this,
+    /// and so does a simulation that runs several shards on one thread.
+    pub fn spawn_background(self: &Rc<Self>) -> [tokio::task::JoinHandle<()>; 3] {
         [
             tokio::task::spawn_local(clock(self.clone())),
             tokio::task::spawn_local(serve_broadcasts(self.clone())),
+            tokio::task::spawn_local(merge::send_batches(self.clone())),
         ]
     }
 

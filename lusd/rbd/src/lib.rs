@@ -30,7 +30,8 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use lusd_block::backend::{
-    Backend, BackendError, BackendFuture, Preparation, Primitive, Submitted, fully_mapped,
+    Backend, BackendError, BackendFuture, MergeLimits, Preparation, Primitive, Submitted, WriteParts,
+    fully_mapped,
 };
 use lusd_block::erase;
 use lusd_block::shard::ShardContext;
@@ -52,9 +53,15 @@ use self::native::{NativeClient, NativeReads};
 use self::space::{ImageSpace, Room};
 use self::stored_image::StoredImage;
 use self::write::Write;
+use self::write_tracker::Change;
 
 /// The turn of a change that sends little data.
 const AT_ONCE: Option<std::future::Ready<()>> = None;
+
+/// Longer reads gain too little from merging, and their members would wait longer for their data.
+const MERGED_READ_MAX: u64 = (512 << 10) - 1;
+/// A journal cuts a write into entries of this length, counted from its start. A later member's page could then be torn.
+const JOURNALED_WRITE_MAX: u64 = 64 << 10;
 
 /// An RBD image that is open read-write, with its exclusive lock held.
 pub struct RbdBackend {
@@ -92,15 +99,17 @@ impl RbdBackend {
         self.deallocator.prepare(&self.open, (offset, len), listed.as_deref())
     }
 
-    /// Enters a write into the limit on large writes. Returns its place, and its turn if it must wait.
+    /// Enters a write into the limit on large writes. Returns its place, and its turn if it must wait. Merged small writes
+    /// are still small.
     #[inline]
     fn enter(
         &self,
         offset: u64,
         len: u64,
+        parts: &[Bytes],
     ) -> Option<(Place, Option<impl Future<Output = ()> + Send + use<>>)> {
         let writer = self.writer.as_ref()?;
-        if len <= SMALL_BYTES_MAX {
+        if parts.iter().all(|part| part.len() as u64 <= SMALL_BYTES_MAX) {
             writer.note_small();
             return None;
         }
@@ -121,6 +130,29 @@ impl RbdBackend {
                 queue.complete(token, Err(refused.errno));
             }
         });
+    }
+
+    /// Submits a write of data.
+    #[inline]
+    fn write_data(
+        &self,
+        queue: &Arc<CompletionQueue>,
+        token: u64,
+        offset: u64,
+        parts: WriteParts,
+    ) -> Submitted {
+        let len = parts.iter().map(|part| part.len() as u64).sum();
+        let observer = self.native.as_ref().map(|native| native.track_change(Change::Data, offset, len));
+        let (place, turn) = self.enter(offset, len, &parts).unzip();
+        let observer = (observer.is_some() || place.is_some()).then_some(move |has_succeeded| {
+            drop(place);
+            if let Some(observer) = observer {
+                observer(has_succeeded);
+            }
+        });
+        self.write(queue, token, observer, (offset, len), turn.flatten(), move |image, queue, token| {
+            image.write(queue, token, offset, parts)
+        })
     }
 
     /// Submits a change that can take space. `call` passes it to librbd.
@@ -207,30 +239,13 @@ impl Backend for RbdBackend {
         if self.native.as_ref().is_some_and(|native| native.submit(shard, &op, token)) {
             return Submitted::Pending;
         }
-        let observer = self.native.as_ref().and_then(|native| native.track(&op));
+        let observer = self.native.as_ref().and_then(|native| native.track_fill(&op));
         let (image, queue) = (&self.open.image, &shard.queue);
         match op {
             Primitive::Read { offset, len } => {
                 submitted(read::submit(image, &self.stored, queue, token, (offset, len), ()))
             }
-            Primitive::Write { offset, data } => {
-                let len = data.len() as u64;
-                let (place, turn) = self.enter(offset, len).unzip();
-                let observer = (observer.is_some() || place.is_some()).then_some(move |has_succeeded| {
-                    drop(place);
-                    if let Some(observer) = observer {
-                        observer(has_succeeded);
-                    }
-                });
-                self.write(
-                    queue,
-                    token,
-                    observer,
-                    (offset, len),
-                    turn.flatten(),
-                    move |image, queue, token| image.write(queue, token, offset, smallvec![data]),
-                )
-            }
+            Primitive::Write { offset, data } => self.write_data(queue, token, offset, smallvec![data]),
             // Completed writes are durable, so a flush only has to notice a lost lock.
             Primitive::Flush if self.open.space.room() == Room::JournalStopped => {
                 let fence = self.stored.check_fence();
@@ -277,6 +292,26 @@ impl Backend for RbdBackend {
                 })
             }
         }
+    }
+
+    fn merge_limits(&self) -> Option<MergeLimits> {
+        let boundary = self.open.image.layout().stripe_unit;
+        let write_max = if self.open.space.is_journaled() { JOURNALED_WRITE_MAX } else { boundary };
+        self.open.image.wants_merged_requests().then_some(MergeLimits {
+            boundary,
+            read_max: MERGED_READ_MAX,
+            write_max,
+        })
+    }
+
+    fn submit_merged_write(
+        &self,
+        shard: &ShardContext,
+        offset: u64,
+        parts: WriteParts,
+        token: u64,
+    ) -> Submitted {
+        self.write_data(&shard.queue, token, offset, parts)
     }
 
     fn can_fill(&self) -> bool {

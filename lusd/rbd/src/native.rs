@@ -120,13 +120,16 @@ impl NativeReads {
         sent.inspect_err(|reason| self.shared.client.service.count_librbd(shard, *reason)).is_ok()
     }
 
-    /// If `op` changes data, returns the observer that must learn its result before it completes.
-    pub(crate) fn track(&self, op: &Primitive) -> Option<impl FnOnce(bool) + Send + use<>> {
+    /// [Tracks](Self::track_change) `op` if it fills a range with a pattern or with zeroes.
+    pub(crate) fn track_fill(&self, op: &Primitive) -> Option<impl FnOnce(bool) + Send + use<>> {
         let (offset, len, change) = match *op {
-            Primitive::Read { .. } | Primitive::Flush | Primitive::Mapped { .. } | Primitive::Hole { .. } => {
+            Primitive::Read { .. }
+            | Primitive::Write { .. }
+            | Primitive::Flush
+            | Primitive::Mapped { .. }
+            | Primitive::Hole { .. } => {
                 return None;
             }
-            Primitive::Write { offset, ref data } => (offset, data.len() as u64, Change::Data),
             Primitive::WriteSame { offset, len, ref pattern } if pattern.iter().any(|byte| *byte != 0) => {
                 (offset, len, Change::Data)
             }
@@ -135,6 +138,16 @@ impl NativeReads {
                 (offset, len, Change::Zeros)
             }
         };
+        Some(self.track_change(change, offset, len))
+    }
+
+    /// Returns the observer that must learn the result of a change before that completes.
+    pub(crate) fn track_change(
+        &self,
+        change: Change,
+        offset: u64,
+        len: u64,
+    ) -> impl FnOnce(bool) + Send + use<> {
         if let Some(checked) = &*self.shared.checked.load() {
             let last = offset + len.saturating_sub(1);
             if change == Change::Discard {
@@ -143,7 +156,7 @@ impl NativeReads {
                 checked.ends.note_write(offset, last)
             }
         }
-        Some(self.shared.writes.begin(change, offset, len))
+        self.shared.writes.begin(change, offset, len)
     }
 
     /// Returns the primary OSD of the object at `offset`, if the image allows native reads. The writes of other images can be

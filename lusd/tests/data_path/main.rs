@@ -31,6 +31,7 @@ mod late_changes;
 mod login_tracking;
 mod management;
 mod memory;
+mod merging;
 mod messages;
 mod model;
 mod nvme;

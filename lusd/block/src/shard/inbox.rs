@@ -13,6 +13,8 @@ use lusd_scsi::CheckCondition;
 use tokio::sync::Notify;
 use tokio::task::AbortHandle;
 
+use super::merge::Batch;
+use super::streams::Streams;
 use crate::backend::BackendError;
 use crate::job::Failure;
 use crate::reserve::queue::Reply;
@@ -117,6 +119,9 @@ pub struct Inbox {
     ping_requested: Cell<bool>,
     closed: Cell<bool>,
     revoked: Cell<bool>,
+    pub(super) streams: RefCell<Streams<Batch>>,
+    /// Whether the shard looks for batches in `streams`.
+    pub(super) is_holding: Cell<bool>,
 }
 
 impl Inbox {
@@ -130,6 +135,8 @@ impl Inbox {
             ping_requested: Cell::new(false),
             closed: Cell::new(false),
             revoked: Cell::new(false),
+            streams: RefCell::default(),
+            is_holding: Cell::new(false),
         })
     }
 

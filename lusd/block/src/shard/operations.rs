@@ -21,6 +21,7 @@ use tracing::debug;
 use super::Shard;
 use super::inbox::{Inbox, Outcome};
 use super::jobs::LbaStatusRequest;
+use super::merge::{self, Membership, Place};
 use crate::backend::{BackendError, Preparation, Submitted};
 use crate::barrier::{Denial, may_start};
 use crate::gate::{EnterError, Permit};
@@ -55,6 +56,7 @@ pub(super) struct Op {
     then: Continuation,
     /// Held by a change that begins with a query. Its host could be fenced during the query, and a snapshot taken.
     preparation: Option<Preparation>,
+    pub(super) membership: Option<Membership>,
     /// Time at which the periodic scan for slow operations first saw the current backend operations in flight.
     pub(super) first_seen: Option<Instant>,
 }
@@ -85,19 +87,23 @@ impl Op {
             error: None,
             then,
             preparation: None,
+            membership: None,
             first_seen: None,
         }
+    }
+
+    /// Whether a further backend operation may start.
+    pub(super) fn may_continue(&self) -> bool {
+        // The scan for revoked operations may not have run yet, and the LU may already have the back end of a new epoch.
+        !self.is_orphan
+            && self.permit.as_ref().is_some_and(|permit| !self.unit.gate.is_revoked(permit.epoch()))
     }
 
     /// Called when all submitted backend operations have completed. Returns the next ones to submit, or `Err` if the
     /// block operation is finished. The `Err` holds the offset of a miscompare, if there was one.
     #[inline]
     fn next(&mut self, data: &Bytes) -> Result<Parts, Option<u64>> {
-        if self.error.is_some() || self.is_orphan || matches!(self.then, Continuation::Answer) {
-            return Err(None);
-        }
-        // The scan for revoked operations may not have run yet, and the LU may already have the back end of a new epoch.
-        if self.permit.as_ref().is_none_or(|permit| self.unit.gate.is_revoked(permit.epoch())) {
+        if self.error.is_some() || matches!(self.then, Continuation::Answer) || !self.may_continue() {
             return Err(None);
         }
         match std::mem::replace(&mut self.then, Continuation::Answer).next(data) {
@@ -167,6 +173,7 @@ pub enum Started<R> {
 impl Shard {
     /// Range-locks the in-flight operations selected by `which` until they complete.
     pub(super) fn lock_ranges(&self, which: impl Fn(&Op) -> bool) {
+        self.send_held();
         for (_, op) in self.ops.borrow_mut().iter_mut().filter(|(_, op)| which(op)) {
             op.lock_range();
         }
@@ -176,6 +183,7 @@ impl Shard {
     /// operation (an "orphan") delivers no outcome and starts no further step. The blocks it may still modify stay
     /// range-locked until RADOS completes it.
     pub fn orphan(&self, inbox: &Rc<Inbox>, tag: Option<TaskTag>) {
+        self.send_held();
         for (_, op) in self.ops.borrow_mut().iter_mut() {
             if Rc::ptr_eq(&op.inbox, inbox) && tag.is_none_or(|tag| tag == op.tag) {
                 op.lock_range();
@@ -255,7 +263,7 @@ impl Shard {
             Err(started) => return started,
         };
         let backend = unit.backend();
-        let Some(backend) = backend.as_deref() else {
+        let Some(backend) = backend.as_ref() else {
             return Started::Done(finish(
                 unit,
                 permit,
@@ -264,24 +272,37 @@ impl Shard {
                 request.charge,
             ));
         };
-        let Some(primitive) = request.take_single(unit, &**backend) else {
+        let Some(primitive) = request.take_single(unit, &***backend) else {
             return self.start_other(unit, permit, request.take(), inbox, tag);
         };
         // Pick the slot in the operation table before submitting, because its index is the completion token. The slot
         // is filled only if the operation does not complete immediately.
         let (token, read_len) = (self.ops.borrow().vacant_key(), primitive.read_len());
-        if let Submitted::Done(ended) = backend.submit(&self.context, primitive, token as u64) {
-            return Started::Done(match finish(unit, permit, request.entry, ended, request.charge) {
-                Outcome::Done(Err(BackendError::NoSpace)) => Outcome::NoRoom(Box::new(request.take())),
-                outcome => outcome,
-            });
-        }
+        let (membership, held) = match Self::enter_stream(backend, inbox, &primitive) {
+            Place::Held(membership, limits) => (Some(membership), Some((primitive, (membership, limits)))),
+            Place::Alone(membership) => {
+                if let Submitted::Done(ended) = backend.submit(&self.context, primitive, token as u64) {
+                    self.leave_stream(inbox, membership);
+                    return Started::Done(match finish(unit, permit, request.entry, ended, request.charge) {
+                        Outcome::Done(Err(BackendError::NoSpace)) => {
+                            Outcome::NoRoom(Box::new(request.take()))
+                        }
+                        outcome => outcome,
+                    });
+                }
+                (membership, None)
+            }
+        };
         let op = Op {
             outstanding: 1,
             read_len,
+            membership,
             ..Op::new(unit, permit, &mut request.take(), inbox, tag, Continuation::Answer)
         };
         self.track(op, token);
+        if let Some((primitive, place)) = held {
+            self.hold(backend, inbox, (token, primitive), place);
+        }
         Started::Pending
     }
 
@@ -383,14 +404,27 @@ impl Shard {
         if Steps::is_step(token) {
             return self.steps.complete(token, result);
         }
-        let token = token as usize;
+        let result = result.map_err(|errno| {
+            debug!(%errno, "librbd operation failed");
+            BackendError::from_errno(errno)
+        });
+        if merge::is_merged(token) {
+            self.complete_merged(token, result);
+        } else {
+            self.complete_op(token as usize, result);
+        }
+    }
+
+    /// Handles the result of one backend operation for the entry `token` of the in-flight table.
+    #[inline]
+    pub(super) fn complete_op(&self, token: usize, result: Result<Bytes, BackendError>) {
         let mut ops = self.ops.borrow_mut();
         let op = ops.get_mut(token).expect("a back end completed an operation that was never submitted");
         op.outstanding -= 1;
         match &result {
-            Err(errno) => {
-                debug!(unit = %op.unit.name, %errno, "librbd operation failed");
-                op.error = worse(op.error, BackendError::from_errno(*errno));
+            Err(error) => {
+                debug!(unit = %op.unit.name, ?error, "an operation has failed");
+                op.error = worse(op.error, *error);
             }
             // The image shrank during the read. Fail the command rather than invent data past the end.
             Ok(data) if data.len() < op.read_len => op.error = worse(op.error, BackendError::OutOfRange),
@@ -403,6 +437,7 @@ impl Shard {
         let mut op = ops.remove(token);
         drop(ops);
         let (inbox, tag) = (op.inbox.clone(), op.tag);
+        self.leave_stream(&inbox, op.membership.take());
         if let Some(since) = op.first_seen.take() {
             op.unit.slow_ops.record_slow_completion(since, clock::now());
         }

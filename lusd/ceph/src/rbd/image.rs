@@ -84,6 +84,10 @@ pub(crate) struct Inner {
     rate_limit: OnceLock<Option<u64>>,
     /// Whether large writes get the hints of [`scheduler`].
     separates_large_writes: AtomicBool,
+    /// Whether the image was opened without librbd's scheduler.
+    has_no_scheduler: AtomicBool,
+    /// See [`Image::wants_merged_requests`].
+    wants_merged_requests: AtomicBool,
     /// Number of extent queries in flight.
     pub(crate) extent_queries: Arc<AtomicU32>,
     mode: OpenMode,
@@ -236,6 +240,12 @@ impl Inner {
             self.size.store(size, Ordering::Relaxed);
         }
         self.updates.send_replace(self.size());
+        // librbd applies a new QoS limit with the header.
+        if self.has_no_scheduler.load(Ordering::Relaxed)
+            && let Ok(options) = ImageOptions::of_image(self)
+        {
+            self.wants_merged_requests.store(!options.has_qos_limit(), Ordering::Relaxed);
+        }
         result.map(drop)
     }
 
@@ -257,6 +267,8 @@ impl Inner {
             data_pool_id: -1,
             rate_limit: OnceLock::new(),
             separates_large_writes: AtomicBool::new(false),
+            has_no_scheduler: AtomicBool::new(false),
+            wants_merged_requests: AtomicBool::new(false),
             extent_queries: Arc::default(),
             mode,
             pool,
@@ -350,6 +362,9 @@ impl Image {
         let has_one_pool = self.inner.pool.as_ref().is_some_and(|pool| pool.id() == self.inner.data_pool_id);
         let is_separating = has_one_pool && options.has_our_write_delay();
         self.inner.separates_large_writes.store(is_separating, Ordering::Relaxed);
+        let may_merge = self.mode() == OpenMode::ReadWrite && options.has_no_scheduler();
+        self.inner.has_no_scheduler.store(may_merge, Ordering::Relaxed);
+        self.inner.wants_merged_requests.store(may_merge && !options.has_qos_limit(), Ordering::Relaxed);
         Ok(self)
     }
 
@@ -467,6 +482,12 @@ impl Image {
     /// time. `None` if unlimited.
     pub fn rate_limit(&self) -> Option<u64> {
         self.inner.rate_limit.get().copied().flatten()
+    }
+
+    /// Whether the caller should merge adjacent requests: librbd does not, and has no QoS limit that would count them as one.
+    #[inline]
+    pub fn wants_merged_requests(&self) -> bool {
+        self.inner.wants_merged_requests.load(Ordering::Relaxed)
     }
 
     /// Returns the cached size in bytes, as of the last header change that this handle has seen.

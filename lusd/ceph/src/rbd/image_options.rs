@@ -24,6 +24,7 @@ const OTHER_LIMITS: [&str; 4] =
     ["rbd_qos_iops_limit", "rbd_qos_read_iops_limit", "rbd_qos_write_iops_limit", "rbd_qos_read_bps_limit"];
 /// The number of mirror snapshots that librbd keeps for a peer.
 const MIRROR_SNAPSHOT_LIMIT: &str = "rbd_mirroring_max_mirroring_snapshots";
+const SCHEDULER: &str = "rbd_io_scheduler";
 const COPY_ON_READ: &str = "rbd_clone_copy_on_read";
 
 /// The names of the librbd options that LUS checks, and that [`ImageOptions`] therefore stores.
@@ -31,6 +32,7 @@ pub(crate) fn checked() -> impl Iterator<Item = &'static str> {
     IMAGE_SAFETY.into_iter().map(|(name, _)| name).chain(RATE_LIMITS).chain(OTHER_LIMITS).chain([
         JOURNAL_PAYLOAD.0,
         MAX_DELAY.0,
+        SCHEDULER,
         MIRROR_SNAPSHOT_LIMIT,
         COPY_ON_READ,
     ])
@@ -113,6 +115,11 @@ impl ImageOptions {
         self.0
             .get(COPY_ON_READ)
             .is_some_and(|(value, _)| !value.eq_ignore_ascii_case("false") && value != "0")
+    }
+
+    /// Whether librbd's scheduler, which holds writes back to merge them, is off.
+    pub(crate) fn has_no_scheduler(&self) -> bool {
+        self.0.get(SCHEDULER).is_some_and(|(value, _)| value == "none")
     }
 
     /// Whether the scheduler's delay is the one that LUS sets by default.

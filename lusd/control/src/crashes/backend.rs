@@ -6,7 +6,9 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use lus_map::LuId;
-use lusd_block::backend::{Backend, BackendFuture, Preparation, Primitive, Submitted};
+use lusd_block::backend::{
+    Backend, BackendFuture, MergeLimits, Preparation, Primitive, Submitted, WriteParts,
+};
 use lusd_block::shard::ShardContext;
 use lusd_common::crash_context::{call_for, with_lu};
 
@@ -23,17 +25,36 @@ impl Attributed {
     pub(super) fn new(lu: LuId, inner: Box<dyn Backend>) -> Self {
         Self { lu, inner, recent_io: Arc::new(AtomicU8::new(BUSY_TICKS)) }
     }
+
+    #[inline]
+    fn io(&self, submit: impl FnOnce() -> Submitted) -> Submitted {
+        // Store only once a tick, so that the shards share the cache line.
+        if self.recent_io.load(Relaxed) != BUSY_TICKS {
+            self.recent_io.store(BUSY_TICKS, Relaxed);
+        }
+        call_for(Some(self.lu), submit)
+    }
 }
 
 // A default method would silently replace that of the wrapped back end.
 #[deny(clippy::missing_trait_methods)]
 impl Backend for Attributed {
     fn submit(&self, shard: &ShardContext, op: Primitive, token: u64) -> Submitted {
-        // Store only once a tick, so that the shards share the cache line.
-        if self.recent_io.load(Relaxed) != BUSY_TICKS {
-            self.recent_io.store(BUSY_TICKS, Relaxed);
-        }
-        call_for(Some(self.lu), || self.inner.submit(shard, op, token))
+        self.io(|| self.inner.submit(shard, op, token))
+    }
+
+    fn merge_limits(&self) -> Option<MergeLimits> {
+        self.inner.merge_limits()
+    }
+
+    fn submit_merged_write(
+        &self,
+        shard: &ShardContext,
+        offset: u64,
+        parts: WriteParts,
+        token: u64,
+    ) -> Submitted {
+        self.io(|| self.inner.submit_merged_write(shard, offset, parts, token))
     }
 
     fn read_needs_buffer(&self) -> bool {

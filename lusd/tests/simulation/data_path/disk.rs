@@ -1,13 +1,15 @@
 //! A disk that executes the operations in flight in any order, and logs each change. Each extent holds one number: that
 //! of the command that last changed it.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
-use lusd_block::backend::{Backend, BackendFuture, Preparation, Primitive, Submitted, fully_mapped};
+use lusd_block::backend::{
+    Backend, BackendFuture, MergeLimits, Preparation, Primitive, Submitted, WriteParts, fully_mapped,
+};
 use lusd_block::shard::ShardContext;
 use lusd_completion::Errno;
 use tokio::task;
@@ -27,6 +29,8 @@ pub(crate) const EXTENTS: usize = 3;
 pub(crate) const FUSED_EXTENT: usize = EXTENTS;
 /// A new reservation key of an NVMe host is logged as a write to this extent.
 pub(crate) const KEY_EXTENT: usize = EXTENTS + 1;
+/// The extents of sequential streams. The history of reads and snapshots does not cover them.
+pub(crate) const STREAM_EXTENTS: Range<usize> = KEY_EXTENT + 1..KEY_EXTENT + 17;
 /// Zeroing has no data, so its number is the count of its blocks beyond these. This much takes two steps: a query, then the discard.
 pub(crate) const ZEROED_BLOCKS_MIN: u64 = 128;
 /// The blocks from this offset on hold the numbers of copies. A copy thus writes its own number, like any other write.
@@ -71,8 +75,10 @@ pub(crate) struct Disk {
     pub(super) busy_until: Duration,
     /// When each group snapshot had quiesced the LU.
     pub(super) quiesced: Vec<Duration>,
-    /// When each task has announced its write.
-    pub(super) preparations: HashMap<task::Id, Duration>,
+    /// The number of merged writes, if the disk wants them.
+    pub(crate) merged_writes: Option<usize>,
+    /// When each task has announced a write.
+    pub(super) preparations: Vec<(task::Id, Duration)>,
     /// When each zeroing without a discard so far has submitted its query, by offset and length.
     queried: BTreeMap<(u64, u64), Duration>,
     /// When the last read of [`FUSED_EXTENT`] was submitted.
@@ -101,11 +107,12 @@ impl Disk {
     }
 }
 
-struct PreparedWrite(Arc<Mutex<Disk>>, task::Id);
+struct PreparedWrite(Arc<Mutex<Disk>>, (task::Id, Duration));
 
 impl Drop for PreparedWrite {
     fn drop(&mut self) {
-        lock(&self.0).preparations.remove(&self.1);
+        let preparations = &mut lock(&self.0).preparations;
+        preparations.remove(preparations.iter().position(|it| *it == self.1).unwrap());
     }
 }
 
@@ -164,7 +171,8 @@ impl Image {
             disk.busy_until = disk.busy_until.max(now + delay);
         }
         let step = step.map(|(number, written, started)| {
-            let prepared = disk.preparations.get(&task::id()).copied().unwrap_or(now);
+            let prepared =
+                disk.preparations.iter().rfind(|(task, _)| *task == task::id()).map_or(now, |it| it.1);
             Step { number, written, prepared, started: started.unwrap_or(now), landed: now + delay }
         });
         (step, delay)
@@ -193,15 +201,21 @@ impl Image {
     }
 }
 
-impl Backend for Image {
-    fn submit(&self, shard: &ShardContext, op: Primitive, token: u64) -> Submitted {
-        let (image, shard, (step, delay)) = (self.clone(), shard.clone(), self.start(&op));
+impl Image {
+    /// Lands `steps` after `delay`, and then completes `op`.
+    fn execute(
+        &self,
+        shard: &ShardContext,
+        op: Primitive,
+        token: u64,
+        steps: Vec<Step>,
+        delay: Duration,
+    ) -> Submitted {
+        let (image, shard) = (self.clone(), shard.clone());
         // This task is not the shard's, because the disk goes on while a shard is stalled.
         let executed = tokio::spawn(async move {
             sleep(delay).await;
-            if let Some(step) = step {
-                image.land(step);
-            }
+            steps.into_iter().for_each(|step| image.land(step));
             match op {
                 Primitive::Read { offset, len } => image.read(offset, len),
                 Primitive::Mapped { offset, len } => fully_mapped(offset, len),
@@ -213,10 +227,45 @@ impl Backend for Image {
         });
         Submitted::Pending
     }
+}
+
+impl Backend for Image {
+    fn submit(&self, shard: &ShardContext, op: Primitive, token: u64) -> Submitted {
+        let (step, delay) = self.start(&op);
+        self.execute(shard, op, token, Vec::from_iter(step), delay)
+    }
+
+    fn merge_limits(&self) -> Option<MergeLimits> {
+        let boundary = (STREAM_EXTENTS.end * EXTENT_BYTES) as u64;
+        lock(&self.disk).merged_writes.map(|_| MergeLimits {
+            boundary,
+            read_max: boundary / 2,
+            write_max: boundary / 2,
+        })
+    }
+
+    fn submit_merged_write(
+        &self,
+        shard: &ShardContext,
+        offset: u64,
+        parts: WriteParts,
+        token: u64,
+    ) -> Submitted {
+        lock(&self.disk).merged_writes.iter_mut().for_each(|count| *count += 1);
+        let op = Primitive::Write { offset, data: parts.concat().into() };
+        let ((step, delay), mut end) = (self.start(&op), offset);
+        let steps = parts.iter().map(|part| {
+            end += part.len() as u64;
+            let written = self.covered(end - part.len() as u64, part.len());
+            Step { number: part.chunk().get_u64(), written, ..step.clone().unwrap() }
+        });
+        self.execute(shard, op, token, steps.collect(), delay)
+    }
 
     fn prepare_write(&self) -> Option<Preparation> {
-        lock(&self.disk).preparations.insert(task::id(), self.sim.now());
-        Some(Box::new(PreparedWrite(self.disk.clone(), task::id())))
+        let preparation = (task::id(), self.sim.now());
+        lock(&self.disk).preparations.push(preparation);
+        Some(Box::new(PreparedWrite(self.disk.clone(), preparation)))
     }
 
     fn check_fence(&self) -> BackendFuture<()> {

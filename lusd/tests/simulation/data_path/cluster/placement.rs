@@ -347,7 +347,7 @@ impl Cluster {
             unit.uses.record_snapshot(Instant::now().into_std());
             let begun = self.sim.now();
             lock(disk).quiesced.extend(is_group.then_some(begun));
-            while lock(disk).preparations.values().any(|prepared| *prepared <= begun) {
+            while lock(disk).preparations.iter().any(|(_, prepared)| *prepared <= begun) {
                 sleep(Duration::from_millis(1)).await;
             }
             let flush =

@@ -2,6 +2,8 @@
 
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use super::{paths, workload};
@@ -10,10 +12,11 @@ use crate::data_path::log::Log;
 use crate::data_path::{Protocol, oracle, simulate};
 use crate::iscsi::tests::{assert_same_traces, check_seeds};
 use crate::oracle::{Kind, Violation};
-use crate::sim::Sim;
+use crate::sim::{Sim, lock};
 use crate::tests::{check_in_parallel, env_number};
 
 const SEEDS: u64 = 80;
+const STREAM_SEEDS: u64 = 40;
 const SCRIPTS: u64 = 10;
 const FENCED_OWNERS: u64 = 30;
 
@@ -27,7 +30,7 @@ async fn judge(cluster: &Cluster, log: &Log) -> Vec<Violation> {
 fn run(seed: u64, traced: bool) -> (Option<Violation>, Vec<String>) {
     let (violations, trace) = simulate(seed, traced, async |sim: Arc<Sim>| {
         let log = Rc::<Log>::default();
-        let cluster = workload::run(sim, log.clone(), seed % 4 == 2).await;
+        let cluster = workload::run(sim, log.clone(), seed % 4 == 2, false).await;
         judge(&cluster, &log).await
     });
     (violations.into_iter().next(), trace)
@@ -78,6 +81,24 @@ fn count(default: u64) -> u64 {
 #[test]
 fn barriers_hold_under_seeded_random_waits() {
     check_seeds("--barriers", count(SEEDS), run);
+}
+
+#[test]
+fn barriers_hold_for_the_members_of_merged_requests() {
+    let merged = AtomicUsize::new(0);
+    let check = |&seed: &u64| {
+        let (violations, _) = simulate(seed, false, async |sim: Arc<Sim>| {
+            let log = Rc::<Log>::default();
+            let cluster = workload::run(sim, log.clone(), seed % 4 == 2, true).await;
+            merged.fetch_add(cluster.lus.iter().filter_map(|lu| lock(&lu.disk).merged_writes).sum(), Relaxed);
+            judge(&cluster, &log).await
+        });
+        Some(format!("seed {seed}: {}", violations.first()?))
+    };
+    let seeds = count(STREAM_SEEDS);
+    let errors = check_in_parallel(&Vec::from_iter(0..seeds), check);
+    assert!(errors.is_empty(), "{}", errors.join("\n"));
+    assert!(merged.load(Relaxed) as u64 >= seeds, "only {merged:?} writes were merged");
 }
 
 #[test]

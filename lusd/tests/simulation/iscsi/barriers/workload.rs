@@ -16,7 +16,7 @@ use super::host::{Host, Path};
 use super::request::{Action, Request};
 use super::waits::Wait;
 use crate::data_path::cluster::{Cluster, DAEMONS, HOSTS, Revocation, bandwidth};
-use crate::data_path::disk::EXTENTS;
+use crate::data_path::disk::{EXTENTS, STREAM_EXTENTS};
 use crate::data_path::log::{Event, Log, Snapshot};
 use crate::data_path::network::Impairment;
 use crate::data_path::{Protocol, TIMEOUT_MIN};
@@ -43,6 +43,8 @@ pub(super) struct Workload {
     pub(super) cluster: Rc<Cluster>,
     pub(super) hosts: [Host; HOSTS],
     log: Rc<Log>,
+    /// Whether the hosts also send sequential commands, which the disks merge.
+    has_streams: bool,
     /// Faults, and steps of the episode that run beside others.
     activities: RefCell<Vec<JoinHandle<()>>>,
     /// Commands that are sent once. They may never get a status.
@@ -51,10 +53,11 @@ pub(super) struct Workload {
 
 /// Runs a cluster, and returns it when no host has a command any more. With `by_name`, the victim registers by name, and has
 /// two sessions at one portal, like a virtual machine during a migration.
-pub(super) async fn run(sim: Arc<Sim>, log: Rc<Log>, by_name: bool) -> Rc<Cluster> {
+pub(super) async fn run(sim: Arc<Sim>, log: Rc<Log>, by_name: bool, has_streams: bool) -> Rc<Cluster> {
     let owners = [0, sim.index(2), sim.index(DAEMONS)];
     let cluster = Cluster::start(sim.clone(), Protocol::Iscsi, &owners, LUNS).await;
     cluster.records.latency.set(sim.ms(1..=pick(&sim, &[5, 5, 300])));
+    cluster.lus.iter().for_each(|lu| lock(&lu.disk).merged_writes = has_streams.then_some(0));
     let has_floating_portal = sim.chance(250);
     if has_floating_portal {
         cluster.change_map(0, |map| map.place_portal(sim.index(DAEMONS))).await;
@@ -88,7 +91,8 @@ pub(super) async fn run(sim: Arc<Sim>, log: Rc<Log>, by_name: bool) -> Rc<Cluste
         Host { index, cluster: cluster.clone(), log: log.clone(), initiator, paths }
     });
     let (activities, commands) = Default::default();
-    let workload = Rc::new(Workload { sim, cluster: cluster.clone(), hosts, log, activities, commands });
+    let workload =
+        Rc::new(Workload { sim, cluster: cluster.clone(), hosts, log, has_streams, activities, commands });
     for _ in 0..EPISODES {
         workload.episode(has_floating_portal).await;
     }
@@ -113,7 +117,15 @@ pub(super) async fn run_with_fenced_owner(sim: Arc<Sim>, log: Rc<Log>) -> Rc<Clu
         Host { index, cluster: cluster.clone(), log: log.clone(), initiator, paths }
     });
     let (activities, commands) = Default::default();
-    let workload = Rc::new(Workload { sim, cluster: cluster.clone(), hosts, log, activities, commands });
+    let workload = Rc::new(Workload {
+        sim,
+        cluster: cluster.clone(),
+        hosts,
+        log,
+        has_streams: false,
+        activities,
+        commands,
+    });
     let (sim, [victim, survivor]) = (&workload.sim, &workload.hosts);
     victim.insist(0, 1, Request::TestUnitReady).await;
     let registered = victim.insist(0, 0, Request::Persistent(Action::Register)).await.expect("a session");
@@ -217,6 +229,12 @@ impl Workload {
 
     /// Sends a few commands at once, mostly writes where `aim` points.
     fn burst(self: &Rc<Self>, host: usize, aim: Aim) {
+        if self.has_streams && self.sim.chance(800) {
+            let op = pick(&self.sim, &[Op::Write, Op::Write, Op::Read]);
+            let extents = STREAM_EXTENTS.take(6 + self.sim.index(STREAM_EXTENTS.len() - 5));
+            return extents
+                .for_each(|at| self.send_once(host, aim.path, aim.lun, Request::Io(op, at..at + 1)));
+        }
         let (sim, copies) = (&self.sim, pick(&self.sim, &[0, 0, 200, 900]));
         for _ in 0..sim.number(2..=6) {
             let start = sim.index(EXTENTS);
@@ -261,11 +279,12 @@ impl Workload {
     /// Lets the survivor use the blocks after a barrier, and perhaps lets the LU change its owner.
     async fn use_blocks(self: &Rc<Self>, aim: Aim) {
         let (sim, lu) = (&self.sim, self.lu(aim.lun));
+        let extents = if self.has_streams { STREAM_EXTENTS } else { 0..EXTENTS };
         match sim.index(6) {
             0 => {}
             1 => self.snapshot(lu, sim.chance(500), sim.ms(1..=50)).await,
-            2 => drop(self.hosts[SURVIVOR].insist(0, aim.lun, Request::Io(Op::Read, 0..EXTENTS)).await),
-            _ => drop(self.hosts[SURVIVOR].insist(0, aim.lun, Request::Io(Op::Write, 0..EXTENTS)).await),
+            2 => drop(self.hosts[SURVIVOR].insist(0, aim.lun, Request::Io(Op::Read, extents)).await),
+            _ => drop(self.hosts[SURVIVOR].insist(0, aim.lun, Request::Io(Op::Write, extents)).await),
         }
         match sim.index(10) {
             0 => self.cluster.move_held(lu, None, sim.ms(1..=100)).await,
