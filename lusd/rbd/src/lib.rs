@@ -60,8 +60,6 @@ const AT_ONCE: Option<std::future::Ready<()>> = None;
 
 /// Longer reads gain too little from merging, and their members would wait longer for their data.
 const MERGED_READ_MAX: u64 = (512 << 10) - 1;
-/// A journal cuts a write into entries of this length, counted from its start. A later member's page could then be torn.
-const JOURNALED_WRITE_MAX: u64 = 64 << 10;
 
 /// An RBD image that is open read-write, with its exclusive lock held.
 pub struct RbdBackend {
@@ -296,7 +294,8 @@ impl Backend for RbdBackend {
 
     fn merge_limits(&self) -> Option<MergeLimits> {
         let boundary = self.open.image.layout().stripe_unit;
-        let write_max = if self.open.space.is_journaled() { JOURNALED_WRITE_MAX } else { boundary };
+        // A journal cuts a write into entries, counted from its start, so a failover could tear a later member.
+        let write_max = if self.open.space.is_journaled() { 0 } else { boundary };
         self.open.image.wants_merged_requests().then_some(MergeLimits {
             boundary,
             read_max: MERGED_READ_MAX,

@@ -217,8 +217,11 @@ impl Shard {
                     self.complete_op(token, Ok(data.split_to(member.read_len())));
                 }
             }
-            // The request may still land, or no other can succeed.
-            Err(error @ (BackendError::Unknown | BackendError::Lost)) => {
+            // The request may still land, or no other can succeed. Writes without room wait outside the gate.
+            Err(error)
+                if matches!(error, BackendError::Unknown | BackendError::Lost)
+                    || (error == BackendError::NoSpace && read_len == 0) =>
+            {
                 batch.members.into_iter().for_each(|(token, _)| self.complete_op(token, Err(error)));
             }
             // One member's error must not become another's.

@@ -168,9 +168,11 @@ impl<B> Streams<B> {
             if may_grow && !is_late(&batch.contents) {
                 continue;
             }
-            // The host has lowered its depth.
+            // The host may have lowered its depth. With fast OSDs, its batches are never late.
             if may_grow {
                 stream.owed = 0;
+            } else if stream.requests == 0 {
+                stream.owed /= 2;
             }
             due.extend(stream.take());
         }

@@ -240,11 +240,10 @@ impl Inner {
             self.size.store(size, Ordering::Relaxed);
         }
         self.updates.send_replace(self.size());
-        // librbd applies a new QoS limit with the header.
-        if self.has_no_scheduler.load(Ordering::Relaxed)
-            && let Ok(options) = ImageOptions::of_image(self)
-        {
-            self.wants_merged_requests.store(!options.has_qos_limit(), Ordering::Relaxed);
+        // librbd applies a new QoS limit with the header. The lock keeps an older result from replacing a newer one.
+        if self.has_no_scheduler.load(Ordering::Relaxed) {
+            let is_unlimited = ImageOptions::of_image(self).is_ok_and(|options| !options.has_qos_limit());
+            self.wants_merged_requests.store(is_unlimited, Ordering::Relaxed);
         }
         result.map(drop)
     }

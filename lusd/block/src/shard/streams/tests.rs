@@ -81,6 +81,17 @@ fn host_that_falls_to_depth_one_never_waits_for_the_timer() {
 }
 
 #[test]
+fn host_that_falls_to_depth_two_soon_has_both_commands_in_flight() {
+    let (mut session, mut next) = (Session::default(), 0);
+    request_sizes(&mut session, &mut next, 32, 8 * KIB);
+    session.end_turn(true);
+    while !session.complete().is_empty() {}
+    request_sizes(&mut session, &mut next, 2, 8 * KIB);
+    session.submit(READ, next..next + 8 * KIB);
+    assert_eq!((session.in_flight.len(), session.streams.held().count()), (2, 0));
+}
+
+#[test]
 fn stream_outlasts_random_commands_between_its_own() {
     let mut session = Session::default();
     for number in 0..64 {
