@@ -535,6 +535,19 @@ fn monitors_record_a_revocation_that_no_pool_accepts_or_else_it_is_refused() {
 }
 
 #[test]
+fn no_secret_changes_while_the_map_is_lost() {
+    let mut site = Site::new();
+    site.disk("revoked");
+    site.run("discovery auth set");
+    // The record of a served disk shows that a map has existed.
+    let map = site.f.runtime.block_on(site.f.store().load()).unwrap();
+    site.f.runtime.block_on(site.f.records().read_or_create(&map.lus().next().unwrap().id)).unwrap();
+    site.lose_map();
+    let refused = site.f.lus(&format!("discovery auth set {SURE}"));
+    assert!(refused.code != 0 && refused.stderr.contains("lus map restore"), "{refused:?}");
+}
+
+#[test]
 fn monitors_drop_outdated_revocations_but_keep_the_newest() {
     let mut site = Site::new();
     site.disk("revoked");

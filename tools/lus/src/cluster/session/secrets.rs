@@ -84,7 +84,8 @@ impl Session {
         loop {
             let stored = self.secrets().await?.unwrap_or_else(|| Secrets::new(Default::default()));
             let Ok(Some(next)) = step(&stored) else { break };
-            let Ok(map) = waiting("the LUS map", self.store.latest()).await else { break };
+            // A lost map names no pool for the note, so the change fails until the restore.
+            let Some(map) = self.map_if_any().await? else { break };
             if !recorder.write(self, &map, revocations::Note::of_secrets(&map, next.version())).await? {
                 break;
             }
