@@ -71,21 +71,24 @@ fn requests_of_a_steady_stream_have_between_a_quarter_and_half_of_its_depth() {
     }
 }
 
-#[test]
-fn host_that_falls_to_depth_one_never_waits_for_the_timer() {
+/// Returns a session whose reads at depth 32 have completed, and its next offset.
+fn after_deep_burst() -> (Session, u64) {
     let (mut session, mut next) = (Session::default(), 0);
     request_sizes(&mut session, &mut next, 32, 8 * KIB);
     session.end_turn(true);
     while !session.complete().is_empty() {}
+    (session, next)
+}
+
+#[test]
+fn host_that_falls_to_depth_one_never_waits_for_the_timer() {
+    let (mut session, mut next) = after_deep_burst();
     assert_eq!(request_sizes(&mut session, &mut next, 1, 8 * KIB), [1; 100]);
 }
 
 #[test]
 fn host_that_falls_to_depth_two_soon_has_both_commands_in_flight() {
-    let (mut session, mut next) = (Session::default(), 0);
-    request_sizes(&mut session, &mut next, 32, 8 * KIB);
-    session.end_turn(true);
-    while !session.complete().is_empty() {}
+    let (mut session, mut next) = after_deep_burst();
     request_sizes(&mut session, &mut next, 2, 8 * KIB);
     session.submit(READ, next..next + 8 * KIB);
     assert_eq!((session.in_flight.len(), session.streams.held().count()), (2, 0));
