@@ -14,7 +14,7 @@ mod thread_state;
 use std::cell::{Cell, OnceCell};
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize};
-use std::sync::{Arc, Condvar, Mutex};
+use std::sync::{Arc, Condvar, Mutex, Weak};
 use std::thread::{self, JoinHandle, Scope, ScopedJoinHandle};
 use std::time::{Duration, Instant};
 
@@ -57,6 +57,10 @@ struct Clock {
     /// The number of live [`Handoff`]s: one for each new thread that has yet to join this clock, and one for each
     /// [`pause`] in effect. While this is nonzero, only an explicit [`tick`] advances the clock.
     starting: AtomicUsize,
+    /// Held from the check that all threads are blocked until the clock has advanced.
+    driving: Mutex<()>,
+    /// For each runtime, the number of steps that it has followed.
+    runtimes: Mutex<Vec<Weak<AtomicU32>>>,
     stopped: AtomicBool,
 }
 
@@ -100,6 +104,7 @@ impl Clock {
         while !self.stopped.load(SeqCst) {
             let stride = self.stride.load(SeqCst);
             thread::sleep(REAL_STEP * stride);
+            let _driving = self.driving.lock().unwrap();
             if self.is_idle() {
                 self.advance(stride);
             }
@@ -153,6 +158,8 @@ fn current() -> Arc<Clock> {
             deadline_reached: Condvar::new(),
             threads: Mutex::default(),
             starting: AtomicUsize::new(0),
+            driving: Mutex::default(),
+            runtimes: Mutex::default(),
             stopped: AtomicBool::new(false),
         });
         let current = register(clock.clone(), true);
@@ -183,9 +190,13 @@ impl Handoff {
         self.join();
         set_timer_slack(RUNTIME_TIMER_SLACK);
         let (clock, mut steps) = (self.0.clone(), self.0.timers.subscribe());
+        let followed = Arc::new(AtomicU32::new(0));
+        clock.runtimes.lock().unwrap().push(Arc::downgrade(&followed));
         let catch_up = async move || {
+            let steps = clock.steps.load(SeqCst);
             let behind = clock.now().saturating_duration_since(tokio::time::Instant::now().into_std());
             tokio::time::advance(behind).await;
+            followed.store(steps, SeqCst);
         };
         runtime.block_on(async {
             tokio::time::pause();
@@ -210,9 +221,16 @@ impl Drop for Handoff {
     }
 }
 
-/// Stops the clock until the result is dropped.
+/// Stops the clock until the result is dropped. Returns when no step is on its way to a runtime.
+#[expect(clippy::disallowed_methods, reason = "blocks the test's own thread, not a shard")]
 pub(crate) fn pause() -> impl Drop {
-    Handoff::new()
+    let (paused, clock) = (Handoff::new(), current());
+    drop(clock.driving.lock().unwrap());
+    let (steps, runtimes) = (clock.steps.load(SeqCst), clock.runtimes.lock().unwrap().clone());
+    while runtimes.iter().filter_map(Weak::upgrade).any(|followed| followed.load(SeqCst) < steps) {
+        thread::sleep(REAL_STEP);
+    }
+    paused
 }
 
 fn on_this_clock<T>(work: impl FnOnce() -> T + Send) -> impl FnOnce() -> T + Send {
