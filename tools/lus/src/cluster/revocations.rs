@@ -1,24 +1,25 @@
 //! The evidence that access was narrowed or a secret was changed, which outlives the map.
 //!
 //! The image of a disk notes [each mapping that ends](super::ended_luns), but not a removed host, a narrower rule or a new
-//! secret. Before such a change, a pool with disks therefore notes which map or secrets will be the first to have
+//! secret. Before such a change, one of the [`pools`] therefore notes which map or secrets will be the first to have
 //! it. A restore after a loss asks for a confirmation if a note is newer than everything that it could compare with.
 //!
 //! If no pool accepts the note, the [`monitors`] keep it. A note whose change has not committed only causes a needless
 //! question.
 
 pub(super) mod monitors;
+pub(crate) mod pools;
 
-use std::collections::HashMap;
 use std::fmt;
 use std::time::Duration;
 
 use lus_map::access::narrowed_lus;
 use lus_map::begun_luns::BeginNote;
-use lus_map::{Backend, LusMap, Timestamp};
+use lus_map::{LusMap, Timestamp};
 use lusd_ceph::Errno;
 use tokio::task::JoinSet;
 
+use self::pools::Pools;
 use super::begun_luns;
 use super::caps::PoolNames;
 use super::session::Session;
@@ -55,6 +56,13 @@ pub(crate) struct Known<'a> {
     pub(crate) surviving_secrets: u64,
 }
 
+impl Known<'_> {
+    /// Whether no secrets have survived. A daemon replaces lost ones with an empty first version.
+    pub(crate) fn lacks_secrets(&self) -> bool {
+        self.surviving_secrets <= 1
+    }
+}
+
 impl Note {
     /// The note for a change that leads to `map`.
     fn of_map(map: &LusMap) -> Self {
@@ -64,6 +72,11 @@ impl Note {
     /// The note for a change that leads to `version` of the secrets, while `map` is current.
     pub(crate) fn of_secrets(map: &LusMap, version: u64) -> Self {
         Self { created: map.meta().created, epoch: map.epoch().0, secrets: version }
+    }
+
+    /// The note for a change at the time `now` that leads to `version` of the secrets, while there is no map.
+    pub(crate) fn without_map(now: Timestamp, version: u64) -> Self {
+        Self { created: now, epoch: 0, secrets: version }
     }
 
     /// Returns the notes among the entries of a pool's object.
@@ -102,17 +115,29 @@ impl Note {
         };
         match self.secrets {
             0 => known.maps.iter().all(|map| lacks(map)),
-            version => version > known.surviving_secrets && known.maps.first().is_none_or(|map| lacks(map)),
+            version => {
+                // The secrets of a map that has replaced a lost one may have started again, and so may their notes.
+                let is_of_unknown_map = known.maps.iter().all(|map| self.created > map.meta().created);
+                is_of_unknown_map
+                    || (version > known.surviving_secrets && known.maps.first().is_none_or(|map| lacks(map)))
+            }
         }
     }
 
-    /// Stores the note in a pool that has a disk of `map`. One pool is enough, because a restore reads all of them, or else
-    /// asks.
-    async fn write_in_pools(self, session: &Session, map: &LusMap) -> Result<()> {
-        let pools = HashMap::<_, _>::from_iter(pools_of(map));
+    /// Stores the note in a pool that has a disk of `map`, or in another RBD pool if there is none. One pool is enough,
+    /// because a restore reads all of them, or else asks.
+    async fn write_in_pools(self, session: &Session, map: Option<&LusMap>) -> Result<()> {
+        if !self.write_in_any(session, pools::of_disks(map)).await? {
+            self.write_in_any(session, pools::for_rbd(session).await?).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns false if none of `pools` exists.
+    async fn write_in_any(self, session: &Session, pools: Pools) -> Result<bool> {
         let (key, mut tasks) = (if self.secrets == 0 { MAP_KEY } else { SECRETS_KEY }, JoinSet::new());
-        for (turn, (name, id)) in (0..).zip(pools) {
-            let (name, opened) = (name.to_owned(), name.to_owned());
+        for (turn, (id, name)) in (0..).zip(pools) {
+            let opened = name.clone();
             let (cluster, object) = (session.cluster.clone(), BeginNote::object(session.lus_pool()));
             let later =
                 move |_: &str, found: Option<Self>| found.filter(|it| !self.replaces(*it)).or(Some(self));
@@ -125,12 +150,11 @@ impl Note {
             };
             tasks.spawn(async move { (name, tokio::time::timeout(TIMEOUT, write).await) });
         }
-        let mut result = Ok(());
+        let mut result = Ok(false);
         while let Some(done) = tasks.join_next().await {
             let (name, done) = done.expect("a write does not panic");
             match done.unwrap_or_else(|_| Err(Failure::new(Errno::ETIMEDOUT, "it does not answer"))) {
-                Ok(()) => return Ok(()),
-                // No host can use the disks of a pool that is gone.
+                Ok(()) => return Ok(true),
                 Err(gone) if gone.errno == Errno::ENOENT => {}
                 Err(it) => result = Err(Failure::new(it.errno, format!("{name}: {}", it.message))),
             }
@@ -138,12 +162,12 @@ impl Note {
         result
     }
 
-    /// Stores the note with the monitors, for the first pool that has a disk of `map` and still exists.
-    async fn write_to_monitors(self, session: &Session, map: &LusMap) -> Result<()> {
-        let names = PoolNames::read(session).await?;
-        let current = pools_of(map).find_map(|(name, id)| match id {
+    /// Stores the note with the monitors, for the first of those pools that still exists.
+    async fn write_to_monitors(self, session: &Session, map: Option<&LusMap>) -> Result<()> {
+        let (names, others) = tokio::try_join!(PoolNames::read(session), pools::for_rbd(session))?;
+        let current = pools::of_disks(map).into_iter().chain(others).find_map(|(id, name)| match id {
             Some(id) => names.name(i64::try_from(id).ok()?),
-            None => names.ids().any(|id| names.name(id) == Some(name)).then_some(name),
+            None => names.ids().filter_map(|id| names.name(id)).find(|it| *it == name),
         });
         match current {
             Some(pool) => monitors::write(session, pool, self).await,
@@ -165,12 +189,17 @@ pub(crate) struct Recorder {
 }
 
 impl Recorder {
-    /// Stores `note` for a pool that has a disk of `map`, unless an earlier note covers it. Returns whether that has needed
+    /// Stores `note` for a change to the current `map` or its secrets, unless an earlier note covers it. Returns whether that has needed
     /// the monitors, so that the map may have changed meanwhile.
     ///
     /// # Errors
     /// Neither a pool nor the monitors accept it, so the change must not be made.
-    pub(crate) async fn write(&mut self, session: &Session, map: &LusMap, note: Note) -> Result<bool> {
+    pub(crate) async fn write(
+        &mut self,
+        session: &Session,
+        map: Option<&LusMap>,
+        note: Note,
+    ) -> Result<bool> {
         if self.written.is_some_and(|it| it == note || (it.follows(note) && it.secrets >= note.secrets)) {
             return Ok(false);
         }
@@ -188,7 +217,7 @@ impl Recorder {
                 _ => (monitors.message.as_str(), ""),
             };
             let why = format!(
-                "the change is refused, because a restore could undo it without asking: neither a pool with disks ({}) \
+                "the change is refused, because a restore could undo it without asking: neither an RBD pool ({}) \
                  nor the monitors ({cause}) can record it; repeat it when that pool accepts writes{user}",
                 pools.message
             );
@@ -208,7 +237,7 @@ impl Recorder {
         before: &LusMap,
         after: &LusMap,
     ) -> Result<()> {
-        self.write(session, before, Note::of_map(after)).await.map(drop)
+        self.write(session, Some(before), Note::of_map(after)).await.map(drop)
     }
 
     /// Writes the note that the change from `before` to `after` needs, if any.
@@ -221,19 +250,11 @@ impl Recorder {
         before: &LusMap,
         after: &LusMap,
     ) -> Result<()> {
-        // After the last disk has gone, later revocations have no pool for their notes.
-        let is_needed =
-            narrowed_lus(before, after, &before.diff(after)).is_some() || pools_of(after).next().is_none();
-        if is_needed { self.write(session, before, Note::of_map(after)).await.map(drop) } else { Ok(()) }
+        if narrowed_lus(before, after, &before.diff(after)).is_some() {
+            self.write(session, Some(before), Note::of_map(after)).await?;
+        }
+        Ok(())
     }
-}
-
-/// The name and the ID of each disk's pool. A map that is not enabled names the pools of another cluster.
-fn pools_of(map: &LusMap) -> impl Iterator<Item = (&str, Option<u64>)> {
-    map.lus().filter(|_| map.meta().is_enabled()).filter_map(|lu| match &lu.backend {
-        Backend::Rbd { image, .. } => Some((image.pool(), lu.pool_id)),
-        _ => None,
-    })
 }
 
 impl fmt::Display for Note {
@@ -264,5 +285,8 @@ mod tests {
         assert!(!is_lost(Note::of_secrets(&backup, 6), &[&backup], 6));
         // The versions start again after `lus init --reset-secrets`.
         assert!(is_lost(Note::of_secrets(&newer, 3), &[&backup], 0));
+        let created = backup.meta().created;
+        assert!(!is_lost(Note::without_map(Timestamp(created.0 - 1), 2), &[&backup], 0));
+        assert!(is_lost(Note::without_map(Timestamp(created.0 + 1), 2), &[&backup], 2));
     }
 }

@@ -14,6 +14,7 @@ pub(crate) mod lost;
 mod mirror_ids;
 mod other_images;
 mod promote;
+mod revoked;
 mod secrets;
 mod withheld;
 
@@ -248,11 +249,15 @@ impl RestoreArgs {
         let (map, increment) = restored
             .map_err(|refusal| Failure::new(Errno::EPERM, format!("{}: {refusal}", self.file.display())))?;
         let has_gap = map.meta().lost_before > backup.map().meta().created;
+        let known = access::known(session, &backup, &secrets, baseline, copy.as_ref()).await;
         let (map, mut kept) = if has_gap && map.meta().is_enabled() {
             let current = there.map.filter(|_| backup.is_continued_by(&there));
-            let known = access::known(session, &backup, &secrets, baseline, copy.as_ref()).await;
             withheld::withhold(session, map, &backup, current, &known, &mut risks).await?
         } else {
+            if backup.is_from_cluster(fsid) && backup.secrets() > 0 && known.lacks_secrets() {
+                let found = begun_luns::read(session, &backup).await?;
+                revoked::add_risks(session, &backup, &found, &known, &mut risks).await?;
+            }
             (map, Vec::new())
         };
         let baselines = access::Baselines { stored: baseline, copy: copy.as_ref().map(|copy| (copy, &map)) };

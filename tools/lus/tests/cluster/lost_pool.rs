@@ -1,6 +1,6 @@
 //! Tests of the state that the images keep for a restore after the loss of the map's pool. No daemon runs.
 
-use lus_map::backup::Backup;
+use lus_map::backup::{Backup, RemovedPools};
 use lus_map::change::lu::AddLu;
 use lus_map::change::lun::MapLun;
 use lus_map::record::{Registration, Reservations};
@@ -74,6 +74,12 @@ impl Site {
     fn lose_map(&self) {
         let pool = self.f.runtime.block_on(self.f.cluster().pool(&self.f.map_pool, None)).unwrap();
         self.f.runtime.block_on(pool.write(MAP_OBJECT, WriteOp::new().remove())).unwrap();
+    }
+
+    fn lose_secrets(&self) {
+        let pool = self.f.runtime.block_on(self.f.cluster().pool(&self.f.map_pool, Some(SECRETS_NAMESPACE)));
+        let removed = self.f.runtime.block_on(pool.unwrap().write(SECRETS_OBJECT, WriteOp::new().remove()));
+        assert!(removed.err().is_none_or(|error| error.is_not_found()));
     }
 
     /// Creates a user that may change the map, but cannot reach the images. Returns its name, and the options for it.
@@ -491,9 +497,7 @@ fn restore_without_a_daemon_asks_only_if_access_was_narrowed_after_the_backup() 
             site.run(line);
         }
         site.lose_map();
-        let secrets = site.f.cluster().pool(&site.f.map_pool, Some(SECRETS_NAMESPACE));
-        let secrets = site.f.runtime.block_on(secrets).unwrap();
-        site.f.runtime.block_on(secrets.write(SECRETS_OBJECT, WriteOp::new().remove())).unwrap();
+        site.lose_secrets();
         if asks {
             site.restore_asks_about_a_revocation("nightly");
         }
@@ -501,6 +505,79 @@ fn restore_without_a_daemon_asks_only_if_access_was_narrowed_after_the_backup() 
         assert_eq!(said.contains(REVOKED), asks, "{change}: {said}");
         assert_eq!(site.luns().is_empty(), !asks && change.contains("unmap"), "{change}");
     }
+}
+
+#[test]
+fn restore_asks_about_a_changed_secret_if_only_the_secrets_are_lost() {
+    for (change, asks) in [
+        (format!("host auth set {TARGET} {HOST} {SURE}"), true),
+        (format!("host auth set {TARGET} {HOST}-open"), true),
+        (format!("host add {TARGET} {HOST}-later"), false),
+    ] {
+        let mut site = Site::new();
+        site.mapped("shared", TARGET, "");
+        site.run(&format!("host add {TARGET} {HOST} {HOST}-open"));
+        site.run(&format!("host auth set {TARGET} {HOST}"));
+        site.back_up("nightly");
+        site.run(&change);
+        site.lose_secrets();
+        let restore = format!("map restore {} --confirm replace-map", site.path("nightly"));
+        if asks {
+            assert!(site.f.lus(&restore).failure(1).contains(REVOKED), "{change}");
+        }
+        assert_eq!(site.run(&format!("{restore},wider-access")).contains(REVOKED), asks, "{change}");
+    }
+}
+
+#[test]
+fn revocation_is_recorded_while_the_map_has_no_disk() {
+    for has_had_disk in [false, true] {
+        let mut site = Site::new();
+        site.run(&format!("host add {TARGET} {HOST}"));
+        let disk = has_had_disk.then(|| site.disk("last"));
+        site.back_up("nightly");
+        if let Some(disk) = disk {
+            site.run(&format!("lu rm {disk} --keep-image {SURE}"));
+        }
+        site.run(&format!("host rm {TARGET} {HOST} {SURE}"));
+        site.lose_map();
+        site.restore_asks_about_a_revocation("nightly");
+    }
+}
+
+#[test]
+fn secret_that_changes_between_a_loss_and_the_restore_is_recorded() {
+    for are_secrets_lost_first in [false, true] {
+        let mut site = Site::new();
+        site.disk("unserved");
+        site.run("discovery auth set");
+        site.back_up("nightly");
+        site.lose_map();
+        if are_secrets_lost_first {
+            site.lose_secrets();
+        }
+        site.run(&format!("discovery auth set {SURE}"));
+        if !are_secrets_lost_first {
+            site.lose_secrets();
+        }
+        site.restore_asks_about_a_revocation("nightly");
+    }
+}
+
+#[test]
+fn restore_asks_if_no_pool_could_record_a_revocation() {
+    let site = Site::new();
+    let map = site.f.runtime.block_on(site.f.store().load()).unwrap();
+    site.lose_map();
+    // The count covers the pools that other tests remove. No pool has a lower ID than 0.
+    let restore = |map_pool| {
+        let backup =
+            Backup::new((*map).clone(), 0).with_removed_pools(RemovedPools { count: 1 << 32, map_pool });
+        std::fs::write(site.path("nightly"), backup.to_text()).unwrap();
+        site.f.lus(&format!("map restore {}", site.path("nightly")))
+    };
+    assert!(restore(0).failure(1).contains("may have no record"));
+    restore(site.f.images().id() + 1).data();
 }
 
 #[test]
@@ -528,8 +605,7 @@ fn monitors_record_a_revocation_that_no_pool_accepts_or_else_it_is_refused() {
             assert_eq!(state() != before, is_recorded, "{change}");
         }
         site.lose_map();
-        let pool = site.f.runtime.block_on(site.f.cluster().pool(&site.f.map_pool, Some(SECRETS_NAMESPACE)));
-        let _ = site.f.runtime.block_on(pool.unwrap().write(SECRETS_OBJECT, WriteOp::new().remove()));
+        site.lose_secrets();
         site.restore_asks_about_a_revocation("nightly");
     }
 }

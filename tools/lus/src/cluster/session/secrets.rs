@@ -12,7 +12,7 @@ use super::{Session, waiting};
 use crate::access::auth::ACK_TIMEOUT;
 use crate::cli::error::{Failure, Result};
 use crate::cli::output::count;
-use crate::cluster::revocations;
+use crate::cluster::revocations::{Note, Recorder};
 
 /// From this version on, a daemon reads the secrets before it admits a new host.
 const READS_SECRETS_FIRST: &str = "0.9";
@@ -80,13 +80,16 @@ impl Session {
         mut step: impl FnMut(&Secrets) -> std::result::Result<Option<Secrets>, SecretsChangeError>,
     ) -> Result<usize> {
         self.require_secrets().await?;
-        let mut recorder = revocations::Recorder::default();
+        let (mut recorder, now) = (Recorder::default(), self.now());
         loop {
             let stored = self.secrets().await?.unwrap_or_else(|| Secrets::new(Default::default()));
             let Ok(Some(next)) = step(&stored) else { break };
-            // A lost map names no pool for the note, so the change fails until the restore.
-            let Some(map) = self.map_if_any().await? else { break };
-            if !recorder.write(self, &map, revocations::Note::of_secrets(&map, next.version())).await? {
+            let map = self.map_if_any().await?;
+            let note = match &map {
+                Some(map) => Note::of_secrets(map, next.version()),
+                None => Note::without_map(now, next.version()),
+            };
+            if !recorder.write(self, map.as_deref(), note).await? {
                 break;
             }
         }

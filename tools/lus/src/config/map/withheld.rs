@@ -10,6 +10,7 @@ use lus_map::ended_luns::EndNote;
 use lus_map::{LunMapping, LusMap};
 use lusd_ceph::{Errno, Image, Pool};
 
+use super::revoked;
 use crate::cli::confirm::{Findings, Risk};
 use crate::cli::error::{Failure, Result};
 use crate::cli::output::first_few;
@@ -19,11 +20,6 @@ use crate::cluster::{begun_luns, ended_luns};
 
 /// How long a restore waits for the next image to answer. It withholds the mappings of the others.
 const TIMEOUT: Duration = Duration::from_secs(20);
-const LOST_REVOCATION: &str = "a host was removed, a rule was narrowed, a secret was changed or a disk of a failing pool was \
-                               unmapped after the backup, and no daemon has stored that change, so the restore may bring \
-                               back access that was revoked";
-const UNREAD_REVOCATION: &str = "a pool that is removed or unreadable may have recorded a revocation since the backup, also for \
-                                 the disks of other pools; after the restore, check the hosts, rules and secrets";
 
 /// Returns `restored` without the mappings that may have ended since `backup`, and a message for each. The mappings that are
 /// also in `current`, an up-to-date map, stay. The numbers that were mapped since `backup` are held, or else `risks` says
@@ -48,11 +44,9 @@ pub(super) async fn withhold(
         ended_luns::for_each_image(session, &restored, doubtful.clone(), TIMEOUT, read_notes),
         begun_luns::read(session, backup)
     );
-    let begun_luns::Found { begun: mut newer, revocations, unread } = begun?;
-    let is_widened = revocations.iter().any(|note| note.is_lost(known));
-    risks.add_if_any(Risk::WiderAccess, is_widened.then(|| LOST_REVOCATION.to_owned()));
-    let may_be_widened = !is_widened && !unread.is_empty() && restored.targets().next().is_some();
-    risks.add_if_any(Risk::WiderAccess, may_be_widened.then(|| UNREAD_REVOCATION.to_owned()));
+    let found = begun?;
+    revoked::add_risks(session, backup, &found, known, risks).await?;
+    let begun_luns::Found { begun: mut newer, unread, .. } = found;
     risks.add_if_any(Risk::DataLoss, describe_unread(unread));
     let reused = newer.iter().flat_map(|note| note.overlapping(&restored).filter(|it| it.lu != note.lu));
     let reused = HashSet::<_>::from_iter(reused.map(LunMapping::key));
