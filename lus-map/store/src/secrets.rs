@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use lus_map::secrets::{CHALLENGE_KEY_BYTES, SECRETS_BYTES_MAX, SECRETS_OBJECT, SECRETS_VERSION_XATTR};
-use lus_map::{Corrupt, Secrets, SecretsChangeError};
+use lus_map::{Corrupt, LusMap, MAP_OBJECT, Secrets, SecretsChangeError};
 use lusd_ceph::{Error, Pool};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -14,6 +14,7 @@ use tokio::time::{Instant, MissedTickBehavior};
 use crate::error::StoreError;
 use crate::objects::{NotifyReply, ObjectEvent, ObjectWatch, Objects, Read, Write};
 use crate::rados::RadosObjects;
+use crate::store::MapStore;
 
 /// Maximum attempts to write the secrets, when the outcome is unknown or another writer came first.
 const ATTEMPTS: u32 = 16;
@@ -25,6 +26,29 @@ const WATCH_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// Delay between attempts to re-establish a broken watch, or to make a read that was requested.
 const REWATCH_DELAY: Duration = Duration::from_secs(1);
+
+/// The xattr of the map's object which says that the secrets have been created.
+const CREATED_XATTR: &str = "secrets";
+
+impl MapStore {
+    /// Records with the map that the secrets exist, so that nobody takes lost ones for empty ones.
+    ///
+    /// # Errors
+    /// [`StoreError::Ceph`].
+    pub async fn expect_secrets(&self) -> Result<(), StoreError> {
+        let write = Write { set_xattrs: vec![(CREATED_XATTR, Bytes::from_static(b"1"))], ..Write::default() };
+        Ok(self.inner.objects.write(MAP_OBJECT, write).await?)
+    }
+
+    /// Whether the secrets are lost if they are missing after this call. `map` is the current one.
+    ///
+    /// # Errors
+    /// [`StoreError::NoMap`], [`StoreError::Ceph`].
+    pub async fn expects_secrets(&self, map: &LusMap) -> Result<bool, StoreError> {
+        let xattrs = Read { xattrs: true, ..Read::default() };
+        Ok(map.has_run_daemon() || self.read(xattrs).await?.xattrs.contains_key(CREATED_XATTR))
+    }
+}
 
 /// Access to a cluster's CHAP secrets. Cheap to clone.
 #[derive(Clone)]

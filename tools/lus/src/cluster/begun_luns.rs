@@ -131,7 +131,8 @@ pub(crate) async fn read(session: &Session, backup: &Backup) -> Result<Found> {
         match found {
             Ok(found) => {
                 begun.extend(found.values().filter_map(|raw| BeginNote::parse(raw)));
-                revocations.extend(revocations::Note::find(|key| found.get(key).map(|raw| &raw[..])));
+                revocations
+                    .extend(found.iter().filter_map(|(key, raw)| revocations::Note::in_entry(key, raw)));
             }
             Err(failure) if failure.errno == Errno::ENOENT => {}
             Err(failure) => {

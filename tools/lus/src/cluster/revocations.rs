@@ -10,13 +10,16 @@
 pub(super) mod monitors;
 pub(crate) mod pools;
 
+use std::cmp::Ordering;
 use std::fmt;
 use std::time::Duration;
 
 use lus_map::access::narrowed_lus;
+use lus_map::backup::EPOCHS_SKIPPED;
 use lus_map::begun_luns::BeginNote;
-use lus_map::{LusMap, Timestamp};
+use lus_map::{LusMap, Secrets, Timestamp};
 use lusd_ceph::Errno;
+use ring::digest::{SHA256, digest};
 use tokio::task::JoinSet;
 
 use self::pools::Pools;
@@ -31,66 +34,89 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 const NEXT_POOL_AFTER: Duration = Duration::from_millis(100);
 /// A [`Recorder`]'s second note is this far ahead. A backup from these epochs needs a confirmation.
 const EPOCHS_AHEAD: u64 = 16;
-/// The omap keys of the notes, in the object that also has the [`BeginNote`]s.
-const MAP_KEY: &str = "revoked/map";
-const SECRETS_KEY: &str = "revoked/secrets";
+/// Begins the omap keys of the notes, in the object that also has the [`BeginNote`]s.
+const KEY_PREFIX: &str = "revoked/";
 
-/// The latest revocation of one kind.
+/// The latest revocation in the map, or the latest change to one object of secrets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Note {
     /// When the map was created or restored.
     created: Timestamp,
     /// The first epoch with the change, or the epoch at the time of a change of the secrets.
     epoch: u64,
-    /// The first version of the secrets with the change, or 0 for a change of the map.
-    secrets: u64,
+    /// The first secrets with the change, or `None` for a change of the map.
+    secrets: Option<SecretsVersion>,
 }
 
-/// The maps and the versions of the secrets that a restore can compare with a note.
+/// Names one version of the secrets. The numbers start again when lost secrets are replaced.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct SecretsVersion {
+    /// Tells the object from its predecessors and successors.
+    object: u64,
+    number: u64,
+}
+
+impl SecretsVersion {
+    /// The version of `secrets`.
+    pub(crate) fn of(secrets: &Secrets) -> Self {
+        let hash = digest(&SHA256, secrets.challenge_key());
+        let object = u64::from_le_bytes(*hash.as_ref().first_chunk().expect("SHA-256 has 32 bytes"));
+        Self { object, number: secrets.version() }
+    }
+
+    /// Whether these secrets are `other`, or a later version of them.
+    fn includes(self, other: Self) -> bool {
+        self.object == other.object && self.number >= other.number
+    }
+}
+
+/// The maps and the secrets that a restore can compare with a note.
 pub(crate) struct Known<'a> {
     /// The backup's map, and the later ones that have survived.
     pub(crate) maps: Vec<&'a LusMap>,
-    /// The version of the backup's secrets, or 0.
-    pub(crate) saved_secrets: u64,
-    /// The version of the secrets that the pool or a daemon still has, or 0.
-    pub(crate) surviving_secrets: u64,
+    /// The backup's secrets.
+    pub(crate) saved_secrets: Option<SecretsVersion>,
+    /// The secrets of the pool or of a daemon that the restore compares with.
+    pub(crate) surviving_secrets: Option<SecretsVersion>,
 }
 
 impl Known<'_> {
-    /// Whether no secrets have survived. A daemon replaces lost ones with an empty first version.
-    pub(crate) fn lacks_secrets(&self) -> bool {
-        self.surviving_secrets <= 1
+    /// Whether the surviving secrets may lack a change that has followed the backup's.
+    pub(crate) fn may_lack_secrets(&self) -> bool {
+        self.surviving_secrets.is_none_or(|now| self.saved_secrets.is_some_and(|saved| !now.includes(saved)))
     }
 }
 
 impl Note {
     /// The note for a change that leads to `map`.
     fn of_map(map: &LusMap) -> Self {
-        Self::of_secrets(map, 0)
+        Self { created: map.meta().created, epoch: map.epoch().0, secrets: None }
     }
 
-    /// The note for a change that leads to `version` of the secrets, while `map` is current.
-    pub(crate) fn of_secrets(map: &LusMap, version: u64) -> Self {
-        Self { created: map.meta().created, epoch: map.epoch().0, secrets: version }
+    /// The note for a change that leads to `secrets`, while `map` is current.
+    pub(crate) fn of_secrets(map: &LusMap, secrets: &Secrets) -> Self {
+        Self { secrets: Some(SecretsVersion::of(secrets)), ..Self::of_map(map) }
     }
 
-    /// The note for a change at the time `now` that leads to `version` of the secrets, while there is no map.
-    pub(crate) fn without_map(now: Timestamp, version: u64) -> Self {
-        Self { created: now, epoch: 0, secrets: version }
+    /// Returns the note that an entry of a pool's object has, if any.
+    pub(super) fn in_entry(key: &str, value: &[u8]) -> Option<Self> {
+        Self::parse(value).filter(|_| key.starts_with(KEY_PREFIX))
     }
 
-    /// Returns the notes among the entries of a pool's object.
-    pub(super) fn find<'a>(value: impl Fn(&str) -> Option<&'a [u8]>) -> impl Iterator<Item = Self> {
-        [MAP_KEY, SECRETS_KEY].into_iter().filter_map(move |key| Self::parse(value(key)?))
+    /// Each object of secrets has its own key, because its successor knows nothing of its changes.
+    fn key(self) -> String {
+        self.secrets
+            .map_or_else(|| format!("{KEY_PREFIX}map"), |it| format!("{KEY_PREFIX}secrets/{}", it.object))
     }
 
     fn parse(raw: &[u8]) -> Option<Self> {
-        let mut numbers = str::from_utf8(raw).ok()?.split(' ').map(|word| word.parse().ok());
-        Some(Self {
-            created: Timestamp(numbers.next()??),
-            epoch: numbers.next()??,
-            secrets: numbers.next()??,
-        })
+        let numbers = str::from_utf8(raw).ok()?.split(' ').map(|word| word.parse().ok());
+        let (created, epoch, secrets) = match numbers.collect::<Option<Vec<u64>>>()?[..] {
+            [created, epoch] => (created, epoch, None),
+            [created, epoch, object, number] => (created, epoch, Some(SecretsVersion { object, number })),
+            _ => return None,
+        };
+        Some(Self { created: Timestamp(created), epoch, secrets })
     }
 
     /// The note for the same change, if it is made up to `epochs` later.
@@ -98,35 +124,42 @@ impl Note {
         Self { epoch: self.epoch.saturating_add(epochs), ..self }
     }
 
-    /// Whether `old` is needless beside this note.
-    fn replaces(self, old: Self) -> bool {
-        self != old && (self.secrets == 0) == (old.secrets == 0) && !old.follows(self)
+    /// Whether this note makes `other` needless. The notes of two maps have no order.
+    fn follows(self, other: Self) -> bool {
+        match (self.secrets, other.secrets) {
+            (None, None) => self.created == other.created && self.epoch > other.epoch,
+            (Some(own), Some(its)) => {
+                own.object == its.object && (own.number, self.epoch) > (its.number, other.epoch)
+            }
+            _ => false,
+        }
     }
 
-    fn follows(self, other: Self) -> bool {
-        self.created == other.created && (self.epoch, self.secrets) > (other.epoch, other.secrets)
+    /// Whether the change may be newer than `map`.
+    fn may_follow(self, map: &LusMap) -> bool {
+        // A change of the secrets leaves the epoch as it is.
+        let (first, epoch) = (self.epoch.saturating_add(self.secrets.is_some().into()), map.epoch().0);
+        match self.created.cmp(&map.meta().created) {
+            Ordering::Greater => true,
+            Ordering::Equal => first > epoch,
+            // The machine that has restored the note's map may have had a slow clock.
+            Ordering::Less => first.saturating_sub(epoch) >= EPOCHS_SKIPPED,
+        }
     }
 
     /// Whether a restore cannot see this change.
     pub(crate) fn is_lost(self, known: &Known<'_>) -> bool {
-        let lacks = |map: &LusMap| {
-            let saved = Self::of_secrets(map, known.saved_secrets);
-            self.epoch > saved.epoch || self.created > saved.created || self.follows(saved)
+        let Some(changed) = self.secrets else { return known.maps.iter().all(|map| self.may_follow(map)) };
+        let follows_backup = match known.saved_secrets {
+            Some(saved) if saved.object == changed.object => !saved.includes(changed),
+            _ => known.maps.first().is_none_or(|map| self.may_follow(map)),
         };
-        match self.secrets {
-            0 => known.maps.iter().all(|map| lacks(map)),
-            version => {
-                // The secrets of a map that has replaced a lost one may have started again, and so may their notes.
-                let is_of_unknown_map = known.maps.iter().all(|map| self.created > map.meta().created);
-                is_of_unknown_map
-                    || (version > known.surviving_secrets && known.maps.first().is_none_or(|map| lacks(map)))
-            }
-        }
+        follows_backup && !known.surviving_secrets.is_some_and(|it| it.includes(changed))
     }
 
     /// Stores the note in a pool that has a disk of `map`, or in another RBD pool if there is none. One pool is enough,
     /// because a restore reads all of them, or else asks.
-    async fn write_in_pools(self, session: &Session, map: Option<&LusMap>) -> Result<()> {
+    async fn write_in_pools(self, session: &Session, map: &LusMap) -> Result<()> {
         if !self.write_in_any(session, pools::of_disks(map)).await? {
             self.write_in_any(session, pools::for_rbd(session).await?).await?;
         }
@@ -135,18 +168,18 @@ impl Note {
 
     /// Returns false if none of `pools` exists.
     async fn write_in_any(self, session: &Session, pools: Pools) -> Result<bool> {
-        let (key, mut tasks) = (if self.secrets == 0 { MAP_KEY } else { SECRETS_KEY }, JoinSet::new());
+        let mut tasks = JoinSet::new();
         for (turn, (id, name)) in (0..).zip(pools) {
             let opened = name.clone();
             let (cluster, object) = (session.cluster.clone(), BeginNote::object(session.lus_pool()));
             let later =
-                move |_: &str, found: Option<Self>| found.filter(|it| !self.replaces(*it)).or(Some(self));
+                move |_: &str, found: Option<Self>| found.filter(|it| it.follows(self)).or(Some(self));
             let write = async move {
                 if turn > 0 {
                     tokio::time::sleep(NEXT_POOL_AFTER * turn).await;
                 }
                 let pool = begun_luns::open(&cluster, id, &opened).await?;
-                begun_luns::update(&pool, &object, &[key.to_owned()], Self::parse, later).await
+                begun_luns::update(&pool, &object, &[self.key()], Self::parse, later).await
             };
             tasks.spawn(async move { (name, tokio::time::timeout(TIMEOUT, write).await) });
         }
@@ -163,7 +196,7 @@ impl Note {
     }
 
     /// Stores the note with the monitors, for the first of those pools that still exists.
-    async fn write_to_monitors(self, session: &Session, map: Option<&LusMap>) -> Result<()> {
+    async fn write_to_monitors(self, session: &Session, map: &LusMap) -> Result<()> {
         let (names, others) = tokio::try_join!(PoolNames::read(session), pools::for_rbd(session))?;
         let current = pools::of_disks(map).into_iter().chain(others).find_map(|(id, name)| match id {
             Some(id) => names.name(i64::try_from(id).ok()?),
@@ -194,13 +227,8 @@ impl Recorder {
     ///
     /// # Errors
     /// Neither a pool nor the monitors accept it, so the change must not be made.
-    pub(crate) async fn write(
-        &mut self,
-        session: &Session,
-        map: Option<&LusMap>,
-        note: Note,
-    ) -> Result<bool> {
-        if self.written.is_some_and(|it| it == note || (it.follows(note) && it.secrets >= note.secrets)) {
+    pub(crate) async fn write(&mut self, session: &Session, map: &LusMap, note: Note) -> Result<bool> {
+        if self.written.is_some_and(|it| it == note || it.follows(note)) {
             return Ok(false);
         }
         if self.pools_failure.is_none() {
@@ -217,7 +245,7 @@ impl Recorder {
                 _ => (monitors.message.as_str(), ""),
             };
             let why = format!(
-                "the change is refused, because a restore could undo it without asking: neither an RBD pool ({}) \
+                "the change is refused, because a restore could undo it without asking: neither a pool for images ({}) \
                  nor the monitors ({cause}) can record it; repeat it when that pool accepts writes{user}",
                 pools.message
             );
@@ -237,7 +265,7 @@ impl Recorder {
         before: &LusMap,
         after: &LusMap,
     ) -> Result<()> {
-        self.write(session, Some(before), Note::of_map(after)).await.map(drop)
+        self.write(session, before, Note::of_map(after)).await.map(drop)
     }
 
     /// Writes the note that the change from `before` to `after` needs, if any.
@@ -251,7 +279,7 @@ impl Recorder {
         after: &LusMap,
     ) -> Result<()> {
         if narrowed_lus(before, after, &before.diff(after)).is_some() {
-            self.write(session, Some(before), Note::of_map(after)).await?;
+            self.write(session, before, Note::of_map(after)).await?;
         }
         Ok(())
     }
@@ -259,7 +287,8 @@ impl Recorder {
 
 impl fmt::Display for Note {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} {} {}", self.created.0, self.epoch, self.secrets)
+        write!(f, "{} {}", self.created.0, self.epoch)?;
+        self.secrets.map_or(Ok(()), |it| write!(f, " {} {}", it.object, it.number))
     }
 }
 
@@ -268,25 +297,37 @@ mod tests {
     use super::*;
     use crate::testing::{empty, with_lu};
 
+    fn version(object: u64, number: u64) -> Option<SecretsVersion> {
+        Some(SecretsVersion { object, number })
+    }
+
     #[test]
     fn note_is_lost_unless_the_backup_or_a_survivor_has_its_change() {
         let (older, backup) = (empty(), with_lu(&empty(), 1));
         let newer = with_lu(&backup, 2);
-        let is_lost = |note: Note, maps: &[&LusMap], surviving_secrets| {
-            assert_eq!(Note::parse(note.to_string().as_bytes()), Some(note));
-            note.is_lost(&Known { maps: maps.to_vec(), saved_secrets: 5, surviving_secrets })
+        let is_lost = |map: &LusMap, secrets, maps: &[&LusMap], surviving_secrets| {
+            let note = Note { secrets, ..Note::of_map(map) };
+            assert_eq!(Note::in_entry(&note.key(), note.to_string().as_bytes()), Some(note));
+            note.is_lost(&Known { maps: maps.to_vec(), saved_secrets: version(1, 5), surviving_secrets })
         };
-        assert!(!is_lost(Note::of_map(&backup), &[&backup], 0));
-        assert!(is_lost(Note::of_map(&newer), &[&backup], 9));
-        assert!(!is_lost(Note::of_map(&newer), &[&backup, &newer], 0));
-        assert!(!is_lost(Note::of_secrets(&older, 9), &[&backup], 0));
-        assert!(!is_lost(Note::of_secrets(&backup, 5), &[&backup], 0));
-        assert!(is_lost(Note::of_secrets(&backup, 6), &[&backup, &newer], 5));
-        assert!(!is_lost(Note::of_secrets(&backup, 6), &[&backup], 6));
-        // The versions start again after `lus init --reset-secrets`.
-        assert!(is_lost(Note::of_secrets(&newer, 3), &[&backup], 0));
-        let created = backup.meta().created;
-        assert!(!is_lost(Note::without_map(Timestamp(created.0 - 1), 2), &[&backup], 0));
-        assert!(is_lost(Note::without_map(Timestamp(created.0 + 1), 2), &[&backup], 2));
+        assert!(!is_lost(&backup, None, &[&backup], None));
+        assert!(is_lost(&newer, None, &[&backup], version(1, 9)));
+        assert!(!is_lost(&newer, None, &[&backup, &newer], None));
+        assert!(!is_lost(&backup, version(1, 5), &[&backup], None));
+        assert!(is_lost(&older, version(1, 6), &[&backup, &newer], version(1, 5)));
+        assert!(!is_lost(&backup, version(1, 6), &[&backup], version(1, 6)));
+        // Object 2 has replaced lost secrets.
+        assert!(is_lost(&backup, version(1, 6), &[&backup], version(2, 9)));
+        assert!(is_lost(&backup, version(2, 3), &[&backup], None));
+        assert!(!is_lost(&backup, version(2, 3), &[&backup], version(2, 3)));
+        assert!(!is_lost(&older, version(0, 9), &[&backup], None));
+    }
+
+    #[test]
+    fn note_of_an_older_map_counts_only_if_a_restore_has_made_that_map() {
+        let backup = empty();
+        let (created, epoch) = (Timestamp(backup.meta().created.0 - 1), backup.epoch().0);
+        let may_follow = |epoch| Note { created, epoch, secrets: None }.may_follow(&backup);
+        assert!(!may_follow(epoch + 100) && may_follow(epoch + EPOCHS_SKIPPED));
     }
 }

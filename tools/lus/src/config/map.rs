@@ -254,7 +254,7 @@ impl RestoreArgs {
             let current = there.map.filter(|_| backup.is_continued_by(&there));
             withheld::withhold(session, map, &backup, current, &known, &mut risks).await?
         } else {
-            if backup.is_from_cluster(fsid) && backup.secrets() > 0 && known.lacks_secrets() {
+            if backup.is_from_cluster(fsid) && backup.secrets() > 0 && known.may_lack_secrets() {
                 let found = begun_luns::read(session, &backup).await?;
                 revoked::add_risks(session, &backup, &found, &known, &mut risks).await?;
             }
@@ -280,6 +280,9 @@ impl RestoreArgs {
         }
         // Restore the secrets first, so that a host that needs CHAP can never log in without it.
         secrets.apply(session).await?;
+        // The restore of a backup without secrets needs no access to them.
+        let has_secrets =
+            session.create_secrets().await.is_ok() || there.map.is_some_and(LusMap::has_run_daemon);
         let locks = secrets.remaining_locks(session, backup.map()).await;
         let missing = if backup.is_from_cluster(fsid) {
             Vec::new()
@@ -316,6 +319,7 @@ impl RestoreArgs {
             }
         }
         let notified = store.replace(over, map.clone(), &increment).await?;
+        let expected = if has_secrets { store.expect_secrets().await } else { Ok(()) };
         // The leader archives it too, but the map could be lost or replaced before there is one.
         let _ = store.archive(&increment).await;
         // A daemon that misses the notify picks up the new map on its next poll.
@@ -335,6 +339,10 @@ impl RestoreArgs {
             backup.map().epoch()
         ));
         reply = kept.into_iter().chain(warnings).chain(locks).fold(reply, Reply::note);
+        if let Err(error) = expected {
+            let why = format!("a loss of the secrets would go unnoticed: {error}; repeat the restore");
+            reply = reply.with_failure(Failure::new(Errno::EIO, why));
+        }
         if let Err(failure) = secrets.remove_withdrawn(session).await {
             let why = format!(
                 "keys that the backup has withdrawn still work: {}; repeat the restore",

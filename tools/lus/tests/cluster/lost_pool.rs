@@ -530,6 +530,48 @@ fn restore_asks_about_a_changed_secret_if_only_the_secrets_are_lost() {
 }
 
 #[test]
+fn secrets_that_have_replaced_lost_ones_do_not_hide_a_change() {
+    for is_map_rebuilt in [false, true] {
+        let site = Site::new();
+        site.run("discovery auth set");
+        site.back_up("nightly");
+        site.run(&format!("discovery auth set {SURE}"));
+        site.lose_secrets();
+        if is_map_rebuilt {
+            site.lose_map();
+            site.run(&format!("target create {TARGET}"));
+        } else {
+            site.run("init --reset-secrets");
+        }
+        // The new secrets pass the version of the old ones.
+        site.run(&format!("host add {TARGET} {HOST}"));
+        (0..3).for_each(|_| drop(site.run(&format!("host auth set {TARGET} {HOST} {SURE}"))));
+        site.restore_asks_about_a_revocation("nightly");
+    }
+}
+
+#[test]
+fn lost_secrets_do_not_count_as_empty_although_no_daemon_has_run_on_the_map() {
+    for is_restored in [false, true] {
+        let site = Site::new();
+        site.run(&format!("host add {TARGET} {HOST}"));
+        site.back_up("without");
+        site.run(&format!("host auth set {TARGET} {HOST}"));
+        if is_restored {
+            site.back_up("with");
+            site.lose_map();
+            site.restore("with");
+        }
+        site.lose_secrets();
+        assert!(site.f.lus("discovery auth set").failure(5).contains("keys are gone"));
+        let refused = site.f.lus(&format!("map restore {} --confirm replace-map", site.path("without")));
+        assert!(refused.failure(1).contains("this backup has none"), "{refused:?}");
+        site.restore("without");
+        site.run("discovery auth set");
+    }
+}
+
+#[test]
 fn revocation_is_recorded_while_the_map_has_no_disk() {
     for has_had_disk in [false, true] {
         let mut site = Site::new();

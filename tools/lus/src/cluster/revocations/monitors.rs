@@ -69,7 +69,7 @@ pub(super) async fn write(session: &Session, pool: &str, note: Note) -> Result<(
     }
     let stored = notes_in(session, &metadata);
     if stored.len() >= KEPT_MAX {
-        let is_outdated = |old: &&Note| stored.iter().any(|it| it.follows(**old) && it.replaces(**old));
+        let is_outdated = |old: &&Note| stored.iter().any(|it| it.follows(**old));
         for old in Vec::from_iter(stored.iter().filter(is_outdated).take(REMOVED_MAX)) {
             // If the keys run out, the next command fails and says so.
             let _ = send("rm", json!({"key": key(*old)})).await;

@@ -15,20 +15,19 @@ use crate::cluster::session::Session;
 /// Ceph's number for the type of a replicated pool. An erasure-coded one has no omap.
 const REPLICATED: u8 = 1;
 
-/// The ID and the name of each pool, oldest first. A disk may name its pool without an ID.
-pub(super) type Pools = BTreeSet<(Option<u64>, String)>;
+/// The ID and the name of each pool, in the order of preference. A disk may name its pool without an ID.
+pub(super) type Pools = Vec<(Option<u64>, String)>;
 
 /// The pools of the disks. A map that is not enabled names the pools of another cluster.
-pub(super) fn of_disks(map: Option<&LusMap>) -> Pools {
-    let lus = map.filter(|map| map.meta().is_enabled()).into_iter().flat_map(LusMap::lus);
-    let pools = lus.filter_map(|lu| match &lu.backend {
+pub(super) fn of_disks(map: &LusMap) -> Pools {
+    let pools = map.lus().filter(|_| map.meta().is_enabled()).filter_map(|lu| match &lu.backend {
         Backend::Rbd { image, .. } => Some((lu.pool_id, image.pool())),
         _ => None,
     });
     BTreeSet::from_iter(pools).into_iter().map(|(id, name)| (id, name.to_owned())).collect()
 }
 
-/// The pools that could have disks.
+/// The pools that could have disks: those with the application `rbd`, and then those that have none yet.
 ///
 /// # Errors
 /// Any monitor error.
@@ -46,18 +45,19 @@ pub(super) async fn for_rbd(session: &Session) -> Result<Pools> {
         .map_err(|error| Failure::new(Errno::EIO, format!("osd pool ls detail: {error}")))?;
     pools.retain(|it| {
         it.r#type == REPLICATED
-            && it.application_metadata.contains_key("rbd")
+            && (it.application_metadata.contains_key("rbd") || it.application_metadata.is_empty())
             && it.pool_name != session.lus_pool()
     });
+    pools.sort_by_key(|it| (it.application_metadata.is_empty(), it.pool_id));
     Ok(pools.into_iter().map(|it| (Some(it.pool_id), it.pool_name)).collect())
 }
 
-/// Whether an RBD pool is known to be older than `backup`. If not, a revocation may have found no pool for its note.
+/// Whether such a pool is known to be older than `backup`. If not, a revocation may have found no pool for its note.
 ///
 /// # Errors
 /// Any monitor error.
 pub(crate) async fn any_predates(session: &Session, backup: &Backup) -> Result<bool> {
-    let (used, map_pool) = (of_disks(Some(backup.map())), backup.removed_pools().map(|it| it.map_pool));
+    let (used, map_pool) = (of_disks(backup.map()), backup.removed_pools().map(|it| it.map_pool));
     let map_pool = map_pool.and_then(|id| u64::try_from(id).ok());
     let predates = |pool: &(Option<u64>, String)| {
         pool.0 < map_pool || used.contains(pool) || used.contains(&(None, pool.1.clone()))

@@ -12,10 +12,13 @@ use super::{Session, waiting};
 use crate::access::auth::ACK_TIMEOUT;
 use crate::cli::error::{Failure, Result};
 use crate::cli::output::count;
-use crate::cluster::revocations::{Note, Recorder};
+use crate::cluster::revocations::{Note, Recorder, SecretsVersion};
 
 /// From this version on, a daemon reads the secrets before it admits a new host.
 const READS_SECRETS_FIRST: &str = "0.9";
+
+/// How often a change of the secrets may lose to other writers.
+const ATTEMPTS: u32 = 64;
 
 fn challenge_key() -> Result<[u8; CHALLENGE_KEY_BYTES]> {
     let mut key = [0; CHALLENGE_KEY_BYTES];
@@ -50,10 +53,9 @@ impl Session {
     /// # Errors
     /// As [`secrets`](Self::secrets).
     pub(crate) async fn has_lost_secrets(&self) -> Result<bool> {
-        // The map is read first, because a daemon creates the secrets before it registers.
-        let have_existed =
-            waiting("the LUS map", self.store.latest()).await.is_ok_and(|map| map.has_run_daemon());
-        Ok(have_existed && self.secrets().await?.is_none())
+        // The map is read first, because the secrets are created before it expects them.
+        let Ok(map) = waiting("the LUS map", self.store.latest()).await else { return Ok(false) };
+        Ok(waiting("the LUS map", self.store.expects_secrets(&map)).await? && self.secrets().await?.is_none())
     }
 
     /// Fails if the secrets are lost. Only they say which hosts must authenticate, so they must not count as empty.
@@ -80,20 +82,45 @@ impl Session {
         mut step: impl FnMut(&Secrets) -> std::result::Result<Option<Secrets>, SecretsChangeError>,
     ) -> Result<usize> {
         self.require_secrets().await?;
-        let (mut recorder, now) = (Recorder::default(), self.now());
-        loop {
-            let stored = self.secrets().await?.unwrap_or_else(|| Secrets::new(Default::default()));
-            let Ok(Some(next)) = step(&stored) else { break };
-            let map = self.map_if_any().await?;
-            let note = match &map {
-                Some(map) => Note::of_secrets(map, next.version()),
-                None => Note::without_map(now, next.version()),
+        let mut recorder = Recorder::default();
+        for _ in 0..ATTEMPTS {
+            let stored = self.secrets().await?;
+            let empty = Secrets::new(Default::default());
+            let Some(next) = step(stored.as_ref().unwrap_or(&empty))? else { return Ok(0) };
+            let map = self.load_or_create_map().await?;
+            let Some(stored) = stored else {
+                self.require_secrets().await?;
+                self.create_secrets().await?;
+                continue;
             };
-            if !recorder.write(self, map.as_deref(), note).await? {
-                break;
+            let (note, mut is_outdated) = (Note::of_secrets(&map, &next), false);
+            let (expected, is_late) = tokio::join!(
+                waiting("the LUS map", self.store.expect_secrets()),
+                recorder.write(self, &map, note)
+            );
+            expected?;
+            if is_late? {
+                continue;
+            }
+            // The note covers only the version that follows `stored`.
+            let commit = |now: &Secrets| {
+                is_outdated = SecretsVersion::of(now) != SecretsVersion::of(&stored);
+                Ok((!is_outdated).then(|| next.clone()))
+            };
+            let missing = self.restore_secrets(commit).await?;
+            if !is_outdated {
+                return Ok(missing);
             }
         }
-        self.restore_secrets(step).await
+        Err(StoreError::Contended(ATTEMPTS).into())
+    }
+
+    /// Creates empty secrets, unless there are any.
+    ///
+    /// # Errors
+    /// As [`secrets`](Self::secrets).
+    pub(crate) async fn create_secrets(&self) -> Result<()> {
+        self.restore_secrets(|_| Ok(None)).await.map(drop)
     }
 
     /// Like [`change_secrets`](Self::change_secrets), but lost secrets count as empty.

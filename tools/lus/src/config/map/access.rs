@@ -12,7 +12,7 @@ use crate::access::withdrawn;
 use crate::cli::confirm::{Findings, Risk};
 use crate::cli::error::{Failure, Result};
 use crate::cli::output::first_few;
-use crate::cluster::revocations::Known;
+use crate::cluster::revocations::{Known, SecretsVersion};
 use crate::cluster::session::Session;
 use crate::cluster::{commit, protection};
 
@@ -43,12 +43,22 @@ pub(super) async fn known<'a>(
     copy: Option<&'a DaemonCopy>,
 ) -> Known<'a> {
     let stored = session.secrets().await.ok().flatten();
-    let survivors = stored.iter().chain(copy.and_then(|copy| copy.secrets.as_ref()));
     Known {
         maps: [backup.map()].into_iter().chain(baseline).chain(copy.map(|copy| &copy.map)).collect(),
-        saved_secrets: if let SecretsRestore::Merge(saved) = secrets { saved.version() } else { 0 },
-        surviving_secrets: survivors.map(Secrets::version).max().unwrap_or(0),
+        saved_secrets: if let SecretsRestore::Merge(saved) = secrets {
+            Some(SecretsVersion::of(saved))
+        } else {
+            None
+        },
+        surviving_secrets: survivors(stored.as_ref())
+            .or(copy.and_then(|copy| copy.secrets.as_ref()))
+            .map(SecretsVersion::of),
     }
+}
+
+/// Returns the stored secrets, unless they are the empty first version with which a daemon replaces lost ones.
+fn survivors(stored: Option<&Secrets>) -> Option<&Secrets> {
+    stored.filter(|it| it.version() > 1)
 }
 
 /// Adds the widenings and the withdrawn keys that need a confirmation. `fsid` is that of this cluster. Without a baseline, only the
@@ -92,8 +102,7 @@ pub(super) async fn add_risks(
     let empty = LusMap::create(&change::create(fsid, &session.store().origin()))
         .map_err(|error| Failure::new(Errno::EIO, error.to_string()))?;
     // If the secrets have survived, a key that only the backup has was removed, perhaps with its host.
-    // A daemon replaces lost secrets with an empty first version.
-    let survivors = stored.as_ref().filter(|it| it.version() > 1);
+    let survivors = survivors(stored.as_ref());
     let shows_removals = survivors.is_some() && backup.is_from_cluster(fsid);
     // The pool may have lost the secrets with the map.
     let newest = survivors.or(copy.and_then(|(copy, _)| copy.secrets.as_ref())).or(stored.as_ref());

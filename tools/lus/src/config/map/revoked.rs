@@ -12,7 +12,7 @@ const LOST: &str = "a host was removed, a rule was narrowed, a secret was change
                     after the backup, and that change is lost, so the restore may bring back access that was revoked";
 const UNREAD: &str = "a pool that is removed or unreadable may have recorded a revocation since the backup, also for the \
                       disks of other pools; after the restore, check the hosts, rules and secrets";
-const UNRECORDED: &str = "a revocation since the backup may have no record, because no pool with the application rbd is \
+const UNRECORDED: &str = "a revocation since the backup may have no record, because no pool for RBD images is \
                           known to be older than the backup; after the restore, check the hosts, rules and secrets";
 
 /// Adds a risk if the notes that were `found` show a revocation that is not `known`, or if they may lack one.
