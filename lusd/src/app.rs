@@ -381,8 +381,7 @@ async fn register(
     process::limit_caches(config.shards, config.data_clients * config.data_client_threads);
     let service = DataPath::with_health_checks(config.limits.clone(), config.shards, health_checks.clone());
     let (data_path, checks) = (service.clone(), health_checks.clone());
-    let have_existed = step("the LUS map", store.expects_secrets(&map)).await?;
-    let secrets = secrets::follow(&control, &config.pool, have_existed, move |secrets| {
+    let secrets = secrets::follow(&control, &config.pool, &map, move |secrets| {
         limits::report(&checks, "secrets", secrets.count(), lus_map::secrets::SECRETS_MAX);
         data_path.set_secrets(secrets);
     })

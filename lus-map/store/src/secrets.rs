@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use lus_map::secrets::{CHALLENGE_KEY_BYTES, SECRETS_BYTES_MAX, SECRETS_OBJECT, SECRETS_VERSION_XATTR};
-use lus_map::{Corrupt, LusMap, MAP_OBJECT, Secrets, SecretsChangeError};
+use lus_map::{Corrupt, LusMap, MAP_OBJECT, Secrets, SecretsChangeError, Timestamp};
 use lusd_ceph::{Error, Pool};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -54,6 +54,8 @@ impl MapStore {
 #[derive(Clone)]
 pub struct SecretStore {
     objects: Arc<dyn Objects>,
+    /// The store and the creation time of the map that a watcher serves.
+    served_map: Option<(MapStore, Timestamp)>,
 }
 
 /// An error from [`SecretStore::update`].
@@ -76,7 +78,21 @@ impl SecretStore {
 
     /// Creates a secret store on any [`Objects`] implementation.
     pub fn with_objects(objects: Arc<dyn Objects>) -> Self {
-        Self { objects }
+        Self { objects, served_map: None }
+    }
+
+    /// Lets a watch accept the secrets that replace lost ones, for as long as `store` has `map` or a later version of it.
+    /// `store` must have no other user, because its cache would hide a replaced map from that one.
+    #[must_use]
+    pub fn for_map(self, store: MapStore, map: &LusMap) -> Self {
+        Self { served_map: Some((store, map.meta().created)), ..self }
+    }
+
+    /// Whether `secrets`, which have replaced lost ones, are meant for the served map. Those of another map, and the empty
+    /// first version, would admit its hosts without authentication.
+    async fn may_replace(&self, secrets: &Secrets) -> Result<bool, StoreError> {
+        let Some((store, created)) = &self.served_map else { return Ok(false) };
+        Ok(secrets.version() > 1 && store.load().await?.meta().created == *created)
     }
 
     /// Reads the secrets. Returns `None` if they have not been created.
@@ -234,6 +250,7 @@ pub enum SecretsFailure {
 impl From<&StoreError> for SecretsFailure {
     fn from(error: &StoreError) -> Self {
         match error {
+            StoreError::NoMap => Self::Missing,
             StoreError::Ceph(error) if error.is_not_found() => Self::Missing,
             StoreError::Ceph(error) => Self::Ceph(error.to_string()),
             _ => Self::Damaged,
@@ -286,14 +303,15 @@ impl SecretWatch {
         // Establish the watch before the final read, so that no later change is missed.
         let watch = store.objects.watch(SECRETS_OBJECT, WATCH_TIMEOUT).await?;
         let secrets = store.read_or_create(challenge_key).await?;
-        let version = secrets.version();
+        let (version, challenge_key) = (secrets.version(), *secrets.challenge_key());
         apply(secrets);
         let (requests, requested) = watch::channel(0);
         let served = watch::Sender::new(0);
         let unread = watch::Sender::new(None);
         let refresher =
             SecretRefresher { requested: requests, served: served.subscribe(), unread: unread.subscribe() };
-        let follower = Follower { store, version, watch: Some(watch), requested, served, unread, apply };
+        let follower =
+            Follower { store, version, challenge_key, watch: Some(watch), requested, served, unread, apply };
         Ok(Self { task: tokio::spawn(follower.run()), refresher })
     }
 
@@ -306,6 +324,8 @@ impl SecretWatch {
 struct Follower<F> {
     store: SecretStore,
     version: u64,
+    /// Tells the object that was applied last from one that has replaced it.
+    challenge_key: [u8; CHALLENGE_KEY_BYTES],
     watch: Option<Box<dyn ObjectWatch>>,
     requested: watch::Receiver<u64>,
     served: watch::Sender<u64>,
@@ -375,7 +395,10 @@ impl<F: Fn(Secrets) + Send> Follower<F> {
             self.watch = Some(self.store.objects.watch(SECRETS_OBJECT, WATCH_TIMEOUT).await?);
         }
         if let Some(secrets) = self.store.read_if_changed(self.version).await? {
-            self.version = secrets.version();
+            if *secrets.challenge_key() != self.challenge_key && !self.store.may_replace(&secrets).await? {
+                return Err(StoreError::NoMap);
+            }
+            (self.version, self.challenge_key) = (secrets.version(), *secrets.challenge_key());
             (self.apply)(secrets);
         }
         Ok(())

@@ -98,7 +98,7 @@ impl ApiArgs {
         let tls = server::tls(&self.cert, &self.key)?;
         session.load_or_create_map().await?;
         // Almost every API request reads the CHAP secrets, so fail at startup if the secrets are unreadable.
-        session.secrets().await?;
+        session.stored_secrets().await?;
         session.create_remembered().await;
         let listen_error = |error: std::io::Error| {
             let errno = error.raw_os_error().map_or(lusd_ceph::Errno::EIO, lusd_ceph::Errno::from_raw);

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use lus_map::secrets::{SECRETS_OBJECT, SECRETS_VERSION_XATTR};
-use lus_map::{Chap, Credentials, Iqn, Secret, Secrets, SecretsChangeError, Subject, Timestamp};
+use lus_map::{Chap, Credentials, Iqn, MAP_OBJECT, Secret, Secrets, SecretsChangeError, Subject, Timestamp};
 use lus_map_store::memory::{Memory, WriteFault};
-use lus_map_store::{SecretStore, SecretWatch, SecretsError, StoreError};
+use lus_map_store::{MapStore, Objects, SecretStore, SecretWatch, SecretsError, StoreError, Write};
 use lusd_ceph::Errno;
 use tokio::sync::mpsc;
 
@@ -114,4 +114,32 @@ async fn secret_watch_delivers_each_update() {
     drop(watch);
     tokio::task::yield_now().await;
     assert_eq!(set(&store, "d", "a-secret-of-d").await, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn secret_watch_accepts_a_replacement_only_with_contents_and_for_its_own_map() {
+    for is_map_replaced in [false, true] {
+        let (memory, store) = store();
+        let maps = || {
+            MapStore::with_objects(Arc::new(memory.clone()), "test", "00000000-0000-0000-0000-000000000001")
+        };
+        let remove = |object| memory.write(object, Write { remove: true, ..Write::default() });
+        let (sender, mut applied) = mpsc::channel(16);
+        let apply = move |secrets: Secrets| sender.try_send(*secrets.challenge_key()).unwrap();
+        let watched = store.clone().for_map(maps(), &maps().create().await.unwrap());
+        let _watch = SecretWatch::start(watched, KEY, apply).await.unwrap();
+        assert_eq!(applied.try_recv(), Ok(KEY));
+        remove(SECRETS_OBJECT).await.unwrap();
+        if is_map_replaced {
+            remove(MAP_OBJECT).await.unwrap();
+            maps().create().await.unwrap();
+        }
+        store.read_or_create(OTHER_KEY).await.unwrap();
+        memory.break_watches();
+        tokio::time::sleep(Duration::from_secs(15)).await;
+        assert!(applied.try_recv().is_err(), "empty secrets admit every host");
+        set(&store, "a", "a-secret-of-a").await;
+        tokio::time::sleep(Duration::from_secs(15)).await;
+        assert_eq!(applied.try_recv().ok(), (!is_map_replaced).then_some(OTHER_KEY));
+    }
 }

@@ -4,9 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow};
+use lus_map::LusMap;
 use lus_map::secrets::{CHALLENGE_KEY_BYTES, SECRETS_NAMESPACE, SECRETS_OBJECT};
 use lus_map::{Code, HealthSubject, command};
-use lus_map_store::{SecretRefresher, SecretStore, SecretWatch, SecretsFailure, StoreError};
+use lus_map_store::{MapStore, SecretRefresher, SecretStore, SecretWatch, SecretsFailure, StoreError};
 use lusd_ceph::Cluster;
 use lusd_common::health::HealthChecks;
 use tracing::info;
@@ -46,11 +47,11 @@ pub(crate) async fn report(secrets: SecretRefresher, pool: String, health_checks
 ///
 /// # Errors
 /// If the secrets cannot be read. A permission error names the required caps. [`SecretsLost`] if they are missing although
-/// they `have_existed`.
+/// `map` expects them.
 pub async fn follow(
     control: &Cluster,
     pool: &str,
-    have_existed: bool,
+    map: &LusMap,
     set: impl Fn(lus_map::Secrets) + Send + Sync + 'static,
 ) -> anyhow::Result<SecretWatch> {
     let opened = control.pool(pool, Some(SECRETS_NAMESPACE)).await;
@@ -61,7 +62,9 @@ pub async fn follow(
         info!(version = secrets.version(), subjects = secrets.iter().count(), "secrets read");
         set(secrets);
     };
-    let store = SecretStore::open(&opened);
+    let maps = MapStore::open(&control.pool(pool, None).await?);
+    let have_existed = maps.expects_secrets(map).await?;
+    let store = SecretStore::open(&opened).for_map(maps, map);
     if have_existed && matches!(store.read().await, Ok(None)) {
         return Err(SecretsLost.into());
     }

@@ -470,7 +470,7 @@ pub(crate) async fn purge_and_advise(
         Subject::Discovery => Ok(None),
     };
     let purge = async {
-        if session.secrets().await?.as_ref().map(step).transpose()?.flatten().is_none() {
+        if session.stored_secrets().await?.as_ref().map(step).transpose()?.flatten().is_none() {
             return Ok(None);
         }
         await_map_on_daemons(session).await?;

@@ -224,7 +224,6 @@ impl HostArgs {
     async fn drop_old(&self, session: &Session, really: bool) -> Result<Reply> {
         let subject = self.subject();
         if session.secrets().await?.is_none_or(|stored| stored.tls_keys(&self.key()).is_empty()) {
-            session.require_secrets().await?;
             return Err(self.has_no_key());
         }
         let connections = Selection { target: self.target.clone(), initiator: Some(self.initiator.clone()) };

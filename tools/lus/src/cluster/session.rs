@@ -315,7 +315,22 @@ impl Session {
     /// # Errors
     /// The map cannot be read or created.
     pub(crate) async fn load_or_create_map(&self) -> Result<Arc<LusMap>> {
-        waiting("the LUS map", self.store.latest_or_create()).await.map_err(unreadable_map)
+        match waiting("the LUS map", self.store.latest()).await {
+            Err(StoreError::NoMap) => {}
+            latest => return latest.map_err(unreadable_map),
+        }
+        // Secrets that have outlived a map apply to the hosts of the next one.
+        let secrets = self.stored_secrets().await.map_err(|failure| {
+            Failure::new(
+                failure.errno,
+                format!("cannot create the LUS map, as lus init does: {}", failure.message),
+            )
+        })?;
+        let map = waiting("the LUS map", self.store.latest_or_create()).await.map_err(unreadable_map)?;
+        if secrets.is_some() {
+            waiting("the LUS map", self.store.expect_secrets()).await?;
+        }
+        Ok(map)
     }
 
     /// Loads the map as of `epoch`.

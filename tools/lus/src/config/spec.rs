@@ -133,7 +133,6 @@ pub(crate) fn schema() -> Reply {
 pub(crate) async fn export(session: &Session) -> Result<Reply> {
     let map = map_or_empty(session).await?;
     let map = super::map::omit_scratch_disks(&map);
-    session.require_secrets().await?;
     let secrets = session.secrets().await?;
     let (mut images, mut facts, mut notes) = (Images::new(session).await?, HashMap::new(), Vec::new());
     let mut unresponsive = HashSet::new();

@@ -552,18 +552,22 @@ fn secrets_that_have_replaced_lost_ones_do_not_hide_a_change() {
 
 #[test]
 fn lost_secrets_do_not_count_as_empty_although_no_daemon_has_run_on_the_map() {
-    for is_restored in [false, true] {
+    for history in ["created", "restored", "rebuilt"] {
         let site = Site::new();
         site.run(&format!("host add {TARGET} {HOST}"));
         site.back_up("without");
         site.run(&format!("host auth set {TARGET} {HOST}"));
-        if is_restored {
-            site.back_up("with");
+        site.back_up("with");
+        if history != "created" {
             site.lose_map();
-            site.restore("with");
+            let rebuild = || site.run(&format!("target create {TARGET} --open"));
+            drop(if history == "restored" { site.restore("with") } else { rebuild() });
         }
         site.lose_secrets();
-        assert!(site.f.lus("discovery auth set").failure(5).contains("keys are gone"));
+        for line in ["discovery auth set".to_owned(), format!("host auth ls {TARGET}")] {
+            assert!(site.f.lus(&line).failure(5).contains("keys are gone"), "{history}: {line}");
+        }
+        assert!(history == "rebuilt" || site.f.lus(&format!("host ls {TARGET}")).data().contains("unknown"));
         let refused = site.f.lus(&format!("map restore {} --confirm replace-map", site.path("without")));
         assert!(refused.failure(1).contains("this backup has none"), "{refused:?}");
         site.restore("without");
@@ -599,9 +603,7 @@ fn secret_that_changes_between_a_loss_and_the_restore_is_recorded() {
             site.lose_secrets();
         }
         site.run(&format!("discovery auth set {SURE}"));
-        if !are_secrets_lost_first {
-            site.lose_secrets();
-        }
+        site.lose_secrets();
         site.restore_asks_about_a_revocation("nightly");
     }
 }

@@ -31,18 +31,29 @@ impl Session {
     /// Reads the CHAP secrets. Returns `None` if none have been stored yet.
     ///
     /// # Errors
-    /// The secrets cannot be read. A permission error names the required caps.
+    /// As [`require_secrets`](Self::require_secrets).
     pub(crate) async fn secrets(&self) -> Result<Option<Secrets>> {
+        if let stored @ Some(_) = self.stored_secrets().await? {
+            return Ok(stored);
+        }
+        self.require_secrets().await.map(|()| None)
+    }
+
+    /// Like [`secrets`](Self::secrets), but also returns `None` if they are lost.
+    ///
+    /// # Errors
+    /// The secrets cannot be read. A permission error names the required caps.
+    pub(crate) async fn stored_secrets(&self) -> Result<Option<Secrets>> {
         let read = self.secret_store().await?.read().await;
         read.map_err(|error| self.secrets_failure(error.into()))
     }
 
-    /// Like [`secrets`](Self::secrets), but returns `None` if this client lacks the caps.
+    /// Like [`stored_secrets`](Self::stored_secrets), but also returns `None` if this client lacks the caps.
     ///
     /// # Errors
     /// The secrets cannot be read for another reason.
     pub(crate) async fn secrets_if_permitted(&self) -> Result<Option<Secrets>> {
-        match self.secrets().await {
+        match self.stored_secrets().await {
             Err(failure) if matches!(failure.errno, Errno::EPERM | Errno::EACCES) => Ok(None),
             read => read,
         }
@@ -51,18 +62,23 @@ impl Session {
     /// Whether the pool has lost the secrets, but not the map.
     ///
     /// # Errors
-    /// As [`secrets`](Self::secrets).
+    /// As [`stored_secrets`](Self::stored_secrets).
     pub(crate) async fn has_lost_secrets(&self) -> Result<bool> {
         // The map is read first, because the secrets are created before it expects them.
-        let Ok(map) = waiting("the LUS map", self.store.latest()).await else { return Ok(false) };
-        Ok(waiting("the LUS map", self.store.expects_secrets(&map)).await? && self.secrets().await?.is_none())
+        let map = match waiting("the LUS map", self.store.latest()).await {
+            Ok(map) => map,
+            Err(StoreError::Ceph(error)) => return Err(error.into()),
+            Err(_) => return Ok(false),
+        };
+        Ok(waiting("the LUS map", self.store.expects_secrets(&map)).await?
+            && self.stored_secrets().await?.is_none())
     }
 
     /// Fails if the secrets are lost. Only they say which hosts must authenticate, so they must not count as empty.
     ///
     /// # Errors
-    /// EIO with the remedies, or as [`secrets`](Self::secrets).
-    pub(crate) async fn require_secrets(&self) -> Result<()> {
+    /// EIO with the remedies, or as [`stored_secrets`](Self::stored_secrets).
+    async fn require_secrets(&self) -> Result<()> {
         if !self.has_lost_secrets().await? {
             return Ok(());
         }
@@ -81,7 +97,6 @@ impl Session {
         &self,
         mut step: impl FnMut(&Secrets) -> std::result::Result<Option<Secrets>, SecretsChangeError>,
     ) -> Result<usize> {
-        self.require_secrets().await?;
         let mut recorder = Recorder::default();
         for _ in 0..ATTEMPTS {
             let stored = self.secrets().await?;
@@ -89,7 +104,6 @@ impl Session {
             let Some(next) = step(stored.as_ref().unwrap_or(&empty))? else { return Ok(0) };
             let map = self.load_or_create_map().await?;
             let Some(stored) = stored else {
-                self.require_secrets().await?;
                 self.create_secrets().await?;
                 continue;
             };
@@ -118,7 +132,7 @@ impl Session {
     /// Creates empty secrets, unless there are any.
     ///
     /// # Errors
-    /// As [`secrets`](Self::secrets).
+    /// As [`stored_secrets`](Self::stored_secrets).
     pub(crate) async fn create_secrets(&self) -> Result<()> {
         self.restore_secrets(|_| Ok(None)).await.map(drop)
     }

@@ -42,7 +42,7 @@ pub(super) async fn known<'a>(
     baseline: Option<&'a LusMap>,
     copy: Option<&'a DaemonCopy>,
 ) -> Known<'a> {
-    let stored = session.secrets().await.ok().flatten();
+    let stored = session.stored_secrets().await.ok().flatten();
     Known {
         maps: [backup.map()].into_iter().chain(baseline).chain(copy.map(|copy| &copy.map)).collect(),
         saved_secrets: if let SecretsRestore::Merge(saved) = secrets {
@@ -71,7 +71,7 @@ pub(super) async fn add_risks(
     secrets: &SecretsRestore,
     risks: &mut Findings<'_>,
 ) -> Result<()> {
-    let stored = match session.secrets().await {
+    let stored = match session.stored_secrets().await {
         Ok(stored) => stored,
         // The restore of a backup without secrets needs no access to them.
         Err(_) if baseline.is_some() || backup.map().targets().all(|it| !it.iqn.is_nqn()) => None,
@@ -81,8 +81,17 @@ pub(super) async fn add_risks(
             return Ok(());
         }
     };
-    if backup.secrets() == 0 && session.has_lost_secrets().await.unwrap_or(false) {
-        let why = "the secrets are gone, and this backup has none, so every host could log in without one";
+    let loss = match session.has_lost_secrets().await {
+        Ok(true) => Some("are gone".to_owned()),
+        // A user without access to the secrets cannot replace them either.
+        Err(it) if !matches!(it.errno, Errno::EPERM | Errno::EACCES) => {
+            Some(format!("cannot be read ({})", it.message))
+        }
+        _ => None,
+    };
+    if let Some(loss) = loss.filter(|_| backup.secrets() == 0) {
+        let why =
+            format!("the secrets {loss}, and this backup has none, so every host could log in without one");
         risks.add(Risk::WiderAccess, Failure::new(Errno::EPERM, why));
     }
     let merged = match secrets {
@@ -148,7 +157,7 @@ pub(super) async fn remember(
     backup: &Backup,
     restored: &LusMap,
 ) -> Option<String> {
-    let (secrets, mut evicted) = (session.secrets().await.ok().flatten(), 0);
+    let (secrets, mut evicted) = (session.stored_secrets().await.ok().flatten(), 0);
     let [old, new] = [current.unwrap_or(restored), restored].map(|map| Access::new(map, secrets.as_ref()));
     let lost = copy.map(|copy| Access::new(&copy.map, copy.secrets.as_ref().or(secrets.as_ref())));
     let stored = session.store().edit_remembered(|all| {

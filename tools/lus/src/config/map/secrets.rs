@@ -17,7 +17,6 @@ use crate::cluster::session::Session;
 /// Reads the map, and the secrets if there are any. These are read before and after the map, so that a host that is
 /// added or removed meanwhile is not saved without its secret.
 pub(super) async fn read_with_map(session: &Session) -> Result<(Arc<LusMap>, Option<Secrets>)> {
-    session.require_secrets().await?;
     let (before, map, after) = (session.secrets().await?, session.map().await?, session.secrets().await?);
     let merged = match (&before, &after) {
         (Some(before), Some(after)) => after.merged(before)?,
@@ -49,7 +48,7 @@ impl SecretsRestore {
             // The file then has only withdrawn keys, or is left from another backup.
             let had_file = backup.subjects().is_some();
             let why = match file::read(&file).map(|bytes| backup.secrets_from_bytes(&bytes)) {
-                Ok(Ok(saved)) => match session.secrets().await {
+                Ok(Ok(saved)) => match session.stored_secrets().await {
                     Ok(_) => return Ok(Self::Merge(saved)),
                     Err(failure) => failure.message,
                 },
@@ -73,7 +72,7 @@ impl SecretsRestore {
                     .map_err(|bad| Failure::invalid(format!("{}: {bad}", file.display())));
             }
         }
-        let stored = session.secrets().await?.unwrap_or_else(|| Secrets::new(Default::default()));
+        let stored = session.stored_secrets().await?.unwrap_or_else(|| Secrets::new(Default::default()));
         let is_missing = |subject: &&Subject| stored.chap(subject).is_none_or(Chap::is_lock);
         let predates = |chap: &Chap| !chap.is_lock() && chap.changed <= backup.map().modified();
         let is_intact = || {
@@ -114,7 +113,7 @@ impl SecretsRestore {
             hosts.retain(|host| saved.tls_keys(host).is_empty());
         }
         if !hosts.is_empty()
-            && let Some(stored) = session.secrets().await?
+            && let Some(stored) = session.stored_secrets().await?
         {
             hosts.retain(|host| stored.tls_keys(host).is_empty());
         }
@@ -131,7 +130,7 @@ impl SecretsRestore {
     /// locks stay, because they may stand for secrets that are newer than this backup.
     pub(super) async fn remaining_locks(&self, session: &Session, restored: &LusMap) -> Option<String> {
         // The restore of a backup without secrets needs no access to them.
-        let stored = session.secrets().await.ok()??;
+        let stored = session.stored_secrets().await.ok()??;
         let exists = |subject: &Subject| match subject {
             Subject::Discovery => true,
             Subject::Target(target) => restored.target(target).is_some(),
@@ -161,7 +160,7 @@ impl SecretsRestore {
     pub(super) async fn remove_withdrawn(&self, session: &Session) -> Result<()> {
         let Self::Merge(saved) = self else { return Ok(()) };
         let step = |stored: &Secrets| stored.without_withdrawn(saved);
-        if session.secrets().await?.as_ref().map(step).transpose()?.flatten().is_some() {
+        if session.stored_secrets().await?.as_ref().map(step).transpose()?.flatten().is_some() {
             if let Some(warning) = session.unconfirmed_warning()
                 && session.map().await?.meta().is_enabled()
             {
