@@ -137,7 +137,8 @@ impl SecretStore {
     }
 
     /// Updates the secrets. Calls `step` on the current secrets and writes the result, retrying on conflict, then
-    /// notifies the daemons. If `step` returns `None`, nothing is changed and no notify is sent.
+    /// notifies the daemons. If `step` returns `None`, nothing is changed and no notify is sent. Missing secrets count as
+    /// empty ones with `challenge_key`, which are never stored: after an interruption they would stand for lost ones.
     ///
     /// # Errors
     /// [`SecretsError::Refused`] if `step` rejects the change; [`SecretsError::Store`].
@@ -149,23 +150,23 @@ impl SecretStore {
     where
         F: FnMut(&Secrets) -> Result<Option<Secrets>, SecretsChangeError>,
     {
-        let mut current = self.read_or_create(challenge_key).await?;
+        let (mut current, empty) = (self.read().await?, Secrets::new(challenge_key));
         for _ in 0..ATTEMPTS {
-            let Some(next) = step(&current)? else { return Ok(None) };
-            let write =
-                Write { compare: vec![(SECRETS_VERSION_XATTR, version_of(&current))], ..write_of(&next) };
+            let Some(next) = step(current.as_ref().unwrap_or(&empty))? else { return Ok(None) };
+            let compare = Vec::from_iter(current.iter().map(|it| (SECRETS_VERSION_XATTR, version_of(it))));
+            let write = Write { create: current.is_none(), compare, ..write_of(&next) };
             match self.objects.write(SECRETS_OBJECT, write).await {
                 Ok(()) => return Ok(Some(self.notify().await)),
                 // The secrets have changed. Either another writer changed them, or an earlier attempt of ours timed out
                 // but was applied.
-                Err(error) if error.is_compare_mismatch() || error.is_not_found() => {}
+                Err(error) if error.is_compare_mismatch() || error.is_not_found() || error.is_exists() => {}
                 Err(error) if !error.is_unknown_outcome() => return Err(StoreError::Ceph(error).into()),
                 Err(error) => {
                     tracing::warn!(%error, "no response to a CHAP secrets update; checking whether it was applied")
                 }
             }
-            current = self.read_or_create(challenge_key).await?;
-            if current == next {
+            current = self.read().await?;
+            if current.as_ref() == Some(&next) {
                 return Ok(Some(self.notify().await));
             }
         }

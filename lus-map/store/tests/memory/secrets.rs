@@ -81,7 +81,9 @@ async fn removing_an_unset_secret_is_refused_and_a_corrupt_secrets_object_fails_
     let error = store.update(KEY, step).await.unwrap_err();
     assert!(matches!(error, SecretsError::Refused(SecretsChangeError::NotSet(_))), "{error}");
     assert!(store.update(KEY, |_| Ok(None)).await.unwrap().is_none());
-    assert_eq!(store.read().await.unwrap().unwrap().version(), 1);
+    assert_eq!(store.read().await.unwrap(), None, "empty secrets would stand for lost ones");
+    set(&store, "a", "a-secret-of-a").await;
+    assert_eq!(store.read().await.unwrap().unwrap().version(), 2);
     memory.edit(SECRETS_OBJECT, |object| object.data = Bytes::from_static(b"\xff"));
     assert!(matches!(store.read().await, Err(StoreError::Record { .. })));
     let secrets = Secrets::new(KEY);

@@ -278,12 +278,7 @@ impl RestoreArgs {
         if let Some(before) = there.map {
             recorder.note_change(session, before, &map).await?;
         }
-        // Restore the secrets first, so that a host that needs CHAP can never log in without it.
-        secrets.apply(session).await?;
-        // The restore of a backup without secrets needs no access to them.
-        let has_secrets =
-            session.create_secrets().await.is_ok() || there.map.is_some_and(LusMap::has_run_daemon);
-        let locks = secrets.remaining_locks(session, backup.map()).await;
+        let secrets = secrets.begin(session, there.map).await?;
         let missing = if backup.is_from_cluster(fsid) {
             Vec::new()
         } else {
@@ -319,7 +314,8 @@ impl RestoreArgs {
             }
         }
         let notified = store.replace(over, map.clone(), &increment).await?;
-        let expected = if has_secrets { store.expect_secrets().await } else { Ok(()) };
+        let finished = secrets.finish(session).await;
+        let (secrets, locks) = (secrets.plan, secrets.plan.remaining_locks(session, backup.map()).await);
         // The leader archives it too, but the map could be lost or replaced before there is one.
         let _ = store.archive(&increment).await;
         // A daemon that misses the notify picks up the new map on its next poll.
@@ -339,11 +335,11 @@ impl RestoreArgs {
             backup.map().epoch()
         ));
         reply = kept.into_iter().chain(warnings).chain(locks).fold(reply, Reply::note);
-        if let Err(error) = expected {
-            let why = format!("a loss of the secrets would go unnoticed: {error}; repeat the restore");
-            reply = reply.with_failure(Failure::new(Errno::EIO, why));
-        }
-        if let Err(failure) = secrets.remove_withdrawn(session).await {
+        if let Err(failure) = finished {
+            let why =
+                format!("the restore of the secrets is incomplete: {}; repeat the restore", failure.message);
+            reply = reply.with_failure(Failure::new(failure.errno, why));
+        } else if let Err(failure) = secrets.remove_withdrawn(session).await {
             let why = format!(
                 "keys that the backup has withdrawn still work: {}; repeat the restore",
                 failure.message

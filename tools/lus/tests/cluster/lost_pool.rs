@@ -576,6 +576,36 @@ fn lost_secrets_do_not_count_as_empty_although_no_daemon_has_run_on_the_map() {
 }
 
 #[test]
+fn lost_secrets_stay_lost_if_the_restore_cannot_replace_the_map() {
+    let site = Site::new();
+    site.run("discovery auth set");
+    site.back_up("nightly");
+    site.run(&format!("host add {TARGET} {HOST}"));
+    site.run(&format!("host auth set {TARGET} {HOST}"));
+    site.lose_secrets();
+    // This user can write the secrets and the images' pool, but can only read the map.
+    let (user, pool) = (format!("client.{}", unique("user")), &site.f.map_pool);
+    let osd =
+        format!("allow r, allow rwx pool={IMAGES}, allow rwx pool={pool} namespace={SECRETS_NAMESPACE}");
+    let caps = json!(["mon", "allow r", "osd", osd]);
+    std::fs::write(
+        site.path("keyring"),
+        site.f.mon(json!({"prefix": "auth get-or-create", "entity": user, "caps": caps})),
+    )
+    .unwrap();
+    let failed = site.f.lus(&format!(
+        "--name {user} --keyring {} map restore {} {SURE}",
+        site.path("keyring"),
+        site.path("nightly")
+    ));
+    site.f.mon(json!({"prefix": "auth del", "entity": user}));
+    assert!(failed.code != 0 && failed.stderr.contains("lus_map"), "{failed:?}");
+    assert!(site.f.lus(&format!("host ls {TARGET}")).data().contains("unknown"));
+    site.restore("nightly");
+    assert!(site.f.lus("discovery auth ls").data().contains("discovery"));
+}
+
+#[test]
 fn revocation_is_recorded_while_the_map_has_no_disk() {
     for has_had_disk in [false, true] {
         let mut site = Site::new();

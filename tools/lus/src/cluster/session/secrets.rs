@@ -134,7 +134,9 @@ impl Session {
     /// # Errors
     /// As [`stored_secrets`](Self::stored_secrets).
     pub(crate) async fn create_secrets(&self) -> Result<()> {
-        self.restore_secrets(|_| Ok(None)).await.map(drop)
+        let store = self.secret_store().await?;
+        let created = waiting("the CHAP secrets", store.read_or_create(challenge_key()?)).await;
+        created.map(drop).map_err(|error| self.secrets_failure(error.into()))
     }
 
     /// Like [`change_secrets`](Self::change_secrets), but lost secrets count as empty.

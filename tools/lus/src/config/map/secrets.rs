@@ -172,8 +172,29 @@ impl SecretsRestore {
         Ok(())
     }
 
+    /// Does the part that precedes the replacement of the `current` map. An interruption must leave no host without its secret.
+    /// So the secrets come first, unless `current` has outlived its own: the backup's would not cover its newer hosts.
+    pub(super) async fn begin(&self, session: &Session, current: Option<&LusMap>) -> Result<Begun<'_>> {
+        let are_lost = match (session.has_lost_secrets().await, self) {
+            (Ok(are_lost), _) => are_lost,
+            // The restore of a backup without secrets needs no access to them.
+            (Err(_), Self::Nothing) => {
+                let are_expected = current.is_some_and(LusMap::has_run_daemon);
+                return Ok(Begun { plan: self, is_deferred: false, are_expected });
+            }
+            (Err(failure), _) => return Err(failure),
+        };
+        if are_lost {
+            // The restored map must keep the daemons waiting for them too.
+            session.store().expect_secrets().await?;
+            return Ok(Begun { plan: self, is_deferred: true, are_expected: true });
+        }
+        self.apply(session).await?;
+        Ok(Begun { plan: self, is_deferred: false, are_expected: session.create_secrets().await.is_ok() })
+    }
+
     /// Changes the stored secrets.
-    pub(super) async fn apply(&self, session: &Session) -> Result<()> {
+    async fn apply(&self, session: &Session) -> Result<()> {
         match self {
             Self::Nothing => Ok(()),
             Self::Merge(saved) => session.restore_secrets(|stored| stored.merged(saved)).await.map(drop),
@@ -191,6 +212,28 @@ impl SecretsRestore {
                 session.restore_secrets(lock).await.map(drop)
             }
         }
+    }
+}
+
+/// A restore of the secrets that waits for the replacement of the map.
+pub(super) struct Begun<'a> {
+    pub(super) plan: &'a SecretsRestore,
+    is_deferred: bool,
+    /// Whether the secrets are known to exist, or to have existed.
+    are_expected: bool,
+}
+
+impl Begun<'_> {
+    /// Does the part that follows the replacement of the map.
+    pub(super) async fn finish(&self, session: &Session) -> Result<()> {
+        if self.is_deferred {
+            self.plan.apply(session).await?;
+            session.create_secrets().await?;
+        }
+        if self.are_expected {
+            session.store().expect_secrets().await?;
+        }
+        Ok(())
     }
 }
 
