@@ -17,6 +17,9 @@ CHUNK = 1 << 20
 GOOD, CHECK_CONDITION, BUSY, TASK_SET_FULL, TASK_ABORTED = 0x00, 0x02, 0x08, 0x28, 0x40
 NOT_READY, UNIT_ATTENTION, DATA_PROTECT, ABORTED_COMMAND = 0x2, 0x6, 0x7, 0xB
 ALUA_STATES = (0x040A, 0x040B, 0x040C)
+# The CDB, the data to write, and the size to read.
+Request = tuple[bytes, bytes, int]
+Response = tuple[int, int, int, bytes]
 
 
 @dataclasses.dataclass(frozen=True)
@@ -61,19 +64,24 @@ class Session:
 
     def execute(self, lun: int, cdb: bytes, data: bytes, size: int) -> tuple[int, int, int, bytes]:
         """The status, the sense key, the additional sense code and the data."""
+        return self.execute_together(lun, [(cdb, data, size)])[0]
+
+    def execute_together(self, lun: int, commands: list[Request]) -> list[Response]:
+        """Has all commands in flight at once. Either none of them reads or none writes, or both pipes could fill up."""
         assert self._process.stdin
         with contextlib.suppress(BrokenPipeError):
-            self._process.stdin.write(struct.pack("=4x4I16s", lun, len(cdb), len(data), size, cdb) + data)
+            for tag, (cdb, data, size) in enumerate(commands):
+                self._process.stdin.write(struct.pack("=5I16s", tag, lun, len(cdb), len(data), size, cdb) + data)
             self._process.stdin.flush()
-        return self._response()
+        return [response for _, response in sorted(self._response() for _ in commands)]
 
-    def _response(self) -> tuple[int, int, int, bytes]:
+    def _response(self) -> tuple[int, Response]:
         assert self._process.stdout
         header = self._process.stdout.read(20)
         if len(header) < 20:
             raise Lost(self.close())
-        status, key, code, size = struct.unpack("=4x4I", header)
-        return status, key, code, self._process.stdout.read(size)
+        tag, status, key, code, size = struct.unpack("=5I", header)
+        return tag, (status, key, code, self._process.stdout.read(size))
 
     def has_ended(self) -> bool:
         return self._process.poll() is not None
@@ -150,6 +158,26 @@ class Initiator:
                     why = f"{portal}: {lost}"
                 qa.require(time.monotonic() < deadline, f"{what} of {self} did not succeed on any path: {why}")
                 time.sleep(RETRY_PAUSE_S)
+
+    def execute_together(self, what: str, lun: int, commands: list[Request]) -> list[bytes]:
+        """Sends commands at once over the last path, if that has a session, and repeats singly those that it may repeat."""
+        responses: list[Response] = [(BUSY, 0, 0, b"")] * len(commands)
+        with self._lock, contextlib.suppress(Lost):
+            if session := self._sessions.pop(self.last_portal, None):
+                responses = session.execute_together(lun, commands)
+                self._sessions[self.last_portal] = session
+        for status, key, code, _ in responses:
+            if status != GOOD and not is_temporary(status, key, code):
+                raise IoError(f"{what} of {self} on LUN {lun}", status, key, code)
+        return [data if status == GOOD else self.execute(what, lun, *command) for command, (status, _, _, data) in zip(commands, responses, strict=True)]
+
+    def read_stream(self, lun: int, block_size: int, offsets: range) -> bytes:
+        """Reads a range with adjacent commands, which are in flight together."""
+        return b"".join(self.execute_together("READ", lun, [(_cdb(0x88, 0, block_size, at, offsets.step), b"", offsets.step) for at in offsets]))
+
+    def write_stream(self, lun: int, block_size: int, offset: int, parts: list[bytes]) -> None:
+        """Writes parts of one size with adjacent commands, which are in flight together."""
+        self.execute_together("WRITE", lun, [(_cdb(0x8A, 0, block_size, offset + n * len(it), len(it)), it, 0) for n, it in enumerate(parts)])
 
     def scan(self) -> dict[int, str]:
         """The WWN of each LUN."""

@@ -12,6 +12,8 @@ TRANSFER_MAX = 1024 * KIB
 ATOMIC_MAX = 16 * KIB
 # Zero detection and rbd-mirror both have a threshold at 64 KiB.
 LENGTHS = (512, 512, 4 * KIB, 4 * KIB, 13 * KIB, 60 * KIB, 64 * KIB, 131 * KIB, 256 * KIB, OBJECT, OBJECT, 1300 * KIB)
+# With the last one, a stream can be long enough for the daemon to prepare the objects ahead of it.
+STREAM_LENGTHS = (512, 4 * KIB, 13 * KIB, 64 * KIB, 192 * KIB)
 
 
 class Verb(enum.Enum):
@@ -93,3 +95,20 @@ def race(rng: random.Random, area: range, _disk_size: int, block_size: int) -> l
     offset, portal = rng.randrange(area.start, area.stop, 64 * KIB), rng.randrange(2)
     verbs = (rng.choice((Verb.ZERO, Verb.ZERO, Verb.TRIM)), Verb.WRITE, Verb.READ, Verb.READ)
     return [Command(verb, offset, block_size, portal, rng.random() if index else 0, rng.getrandbits(64)) for index, verb in enumerate(verbs)]
+
+
+def stream(rng: random.Random, area: range, disk_size: int, block_size: int) -> list[Command]:
+    """Adjacent reads or writes on one path, which the daemon merges, and the commands of a burst at or just beyond them."""
+    verb, portal = rng.choice((Verb.READ, Verb.WRITE, Verb.WRITE)), rng.randrange(2)
+    length = min(rng.choice(STREAM_LENGTHS), len(area) // 8)
+    length += -length % block_size
+    count = min(rng.randrange(6, 25), len(area) // length)
+    start = area.start + rng.randrange(0, len(area) - count * length + 1, block_size)
+    members = [Command(verb, start + index * length, length, portal, 0, rng.getrandbits(64)) for index in range(count)]
+    stop = members[-1].stop + OBJECT
+    others = burst(rng, range(start - start % OBJECT, min(area.stop, stop + -stop % OBJECT)), disk_size, block_size)
+    return members + [it for it in others[:3] if it.verb is not Verb.COPY]
+
+
+def burst_or_stream(rng: random.Random, area: range, disk_size: int, block_size: int) -> list[Command]:
+    return rng.choice((burst, burst, burst, stream))(rng, area, disk_size, block_size)

@@ -91,7 +91,7 @@ class Disk:
 
         async def send() -> None:
             while not is_over:
-                await self.bursts(1)
+                await self.bursts(1, commands.burst_or_stream)
                 await asyncio.sleep(LOAD_PAUSE * self._usual_s)
 
         task = asyncio.create_task(send())

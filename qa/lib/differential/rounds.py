@@ -58,6 +58,7 @@ class Subject:
             disk.verify_image("`rbd export`", await disk.site.export(disk.image), begun, disk.model.now())
 
     async def many_commands(self) -> None:
+        await self.disk.bursts(6, commands.stream)
         await self.disk.bursts(30)
         await self.disk.bursts(30, commands.race)
 

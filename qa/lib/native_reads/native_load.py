@@ -18,6 +18,8 @@ from native_reads.native_testbed import BLOCK, KIB, POLL_S, SETTLED_S, Disk
 PAGE = 4 * KIB
 OBJECT_BYTES = 128 * KIB
 PAGES_PER_OBJECT = OBJECT_BYTES // PAGE
+# Enough adjacent commands for the daemon to merge some.
+STREAM_PAGES = 12
 # Keeps the hosts from taking the CPU that the OSDs need for recovery.
 PAUSE_S = 0.01
 # A page's number and version, repeated throughout the page.
@@ -102,10 +104,11 @@ class Load:
         except qa.Failed as failure:
             raise qa.Failed(f"{failure}; the last scan had {native.describe(last)}") from None
 
-    def read(self, host: Initiator, first: int, count: int) -> None:
-        """Reads and verifies `count` pages."""
+    def read(self, host: Initiator, first: int, count: int, is_stream: bool = False) -> None:
+        """Reads and verifies `count` pages. A stream has a command for each of them."""
         oldest = self._acknowledged[first : first + count]
-        data = host.read(self.disk.lun, BLOCK, first * PAGE, count * PAGE)
+        lun, offsets = self.disk.lun, range(first * PAGE, (first + count) * PAGE, PAGE)
+        data = host.read_stream(lun, BLOCK, offsets) if is_stream else host.read(lun, BLOCK, first * PAGE, count * PAGE)
         for index, number in enumerate(range(first, first + count)):
             page, newest = data[index * PAGE : (index + 1) * PAGE], self._issued[number]
             if not any(page == _page(number, version) for version in range(oldest[index], newest + 1)):
@@ -122,15 +125,19 @@ class Load:
 
     def _write_one(self, host: Initiator, rng: random.Random) -> None:
         number = rng.randrange(len(self._issued))
-        self._issued[number] += 1
-        host.write(self.disk.lun, BLOCK, number * PAGE, _page(number, self._issued[number]))
-        self._acknowledged[number], self._last_written = self._issued[number], number
+        pages = range(number, min(number + (STREAM_PAGES if rng.random() < 0.1 else 1), len(self._issued)))
+        for page in pages:
+            self._issued[page] += 1
+        host.write_stream(self.disk.lun, BLOCK, number * PAGE, [_page(page, self._issued[page]) for page in pages])
+        self._acknowledged[number : pages.stop], self._last_written = self._issued[number : pages.stop], pages[-1]
 
     def _read_one(self, host: Initiator, rng: random.Random) -> None:
         # A stale copy is most likely to lack the latest write.
         number = self._last_written if rng.random() < 0.5 else rng.randrange(len(self._issued))
         if rng.random() < 0.1:
             self.read(host, number - number % PAGES_PER_OBJECT, PAGES_PER_OBJECT)
+        elif rng.random() < 0.1:
+            self.read(host, max(0, number + 1 - STREAM_PAGES), STREAM_PAGES, is_stream=True)
         else:
             self.read(host, number, 1)
         self.reads += 1
