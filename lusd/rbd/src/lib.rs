@@ -123,7 +123,7 @@ impl RbdBackend {
         spawn_for_lu(async move {
             let reservation = copy_ups.prepare(&open, Access::Read, (offset, len as u64)).await;
             if let Err(refused) =
-                read::submit(&open.image, &stored, &queue, token, (offset, len), reservation)
+                read::submit(&open.image, &stored, &queue, token, (offset, len), false, reservation)
             {
                 queue.complete(token, Err(refused.errno));
             }
@@ -234,14 +234,16 @@ impl Backend for RbdBackend {
             self.read_after_copy_ups(&shard.queue, token, offset, len);
             return Submitted::Pending;
         }
-        if self.native.as_ref().is_some_and(|native| native.submit(shard, &op, token)) {
-            return Submitted::Pending;
-        }
         let observer = self.native.as_ref().and_then(|native| native.track_fill(&op));
         let (image, queue) = (&self.open.image, &shard.queue);
         match op {
             Primitive::Read { offset, len } => {
-                submitted(read::submit(image, &self.stored, queue, token, (offset, len), ()))
+                let expects_hole = match self.native.as_ref().map(|it| it.submit(shard, token, offset, len)) {
+                    Some(Ok(())) => return Submitted::Pending,
+                    Some(Err(reason)) => native::suggests_hole(reason),
+                    None => false,
+                };
+                submitted(read::submit(image, &self.stored, queue, token, (offset, len), expects_hole, ()))
             }
             Primitive::Write { offset, data } => self.write_data(queue, token, offset, smallvec![data]),
             // Completed writes are durable, so a flush only has to notice a lost lock.

@@ -113,11 +113,19 @@ impl NativeReads {
         Self { shared, checker: checker.abort_handle() }
     }
 
-    /// Returns true if `op` is a read and has been sent natively. Otherwise the caller must submit `op` to librbd.
-    pub(crate) fn submit(&self, shard: &ShardContext, op: &Primitive, token: u64) -> bool {
-        let Primitive::Read { offset, len } = *op else { return false };
+    /// Sends a read natively.
+    ///
+    /// # Errors
+    /// The reason why the caller must submit it to librbd.
+    pub(crate) fn submit(
+        &self,
+        shard: &ShardContext,
+        token: u64,
+        offset: u64,
+        len: usize,
+    ) -> Result<(), Reason> {
         let sent = self.read(shard, token, offset, len);
-        sent.inspect_err(|reason| self.shared.client.service.count_librbd(shard, *reason)).is_ok()
+        sent.inspect_err(|reason| self.shared.client.service.count_librbd(shard, *reason))
     }
 
     /// [Tracks](Self::track_change) `op` if it fills a range with a pattern or with zeroes.
@@ -242,12 +250,25 @@ impl CheckedImage {
     }
 
     /// `guard` is dropped when librbd has finished or refused the read.
-    fn read_with_librbd(&self, queue: &Arc<CompletionQueue>, request: &Request, guard: impl Send + 'static) {
+    fn read_with_librbd(
+        &self,
+        queue: &Arc<CompletionQueue>,
+        request: &Request,
+        expects_hole: bool,
+        guard: impl Send + 'static,
+    ) {
         let &Request { token, offset, len, .. } = request;
-        if let Err(refused) = read::submit(&self.image, &self.stored, queue, token, (offset, len), guard) {
+        if let Err(refused) =
+            read::submit(&self.image, &self.stored, queue, token, (offset, len), expects_hole, guard)
+        {
             queue.complete(token, Err(refused.errno));
         }
     }
+}
+
+/// Whether a read that is not native for this reason will probably find a hole.
+pub(crate) fn suggests_hole(reason: Reason) -> bool {
+    matches!(reason, Reason::ObjectAbsent | Reason::ObjectNotFound | Reason::ObjectShort)
 }
 
 /// Sets its flag when it is dropped.
@@ -264,11 +285,11 @@ impl Requester for CheckedImage {
         if reason == Reason::ObjectNotFound {
             self.ends.note_not_found(request.offset);
         }
-        self.read_with_librbd(queue, request, ());
+        self.read_with_librbd(queue, request, suggests_hole(reason), ());
     }
 
     fn duplicate(&self, queue: &Arc<CompletionQueue>, request: &Request, is_complete: Arc<AtomicBool>) {
-        self.read_with_librbd(queue, request, SetOnDrop(is_complete));
+        self.read_with_librbd(queue, request, false, SetOnDrop(is_complete));
     }
 
     fn note_end(&self, offset: u64) {

@@ -4,7 +4,7 @@
 //! lacks the objects that the next owner has created. A read that has only zeroes from some object therefore completes only
 //! after a [check of the fence](StoredImage::check_fence). All other data comes from the OSD at which the next owner would
 //! have changed it, and which therefore rejects a fenced client. That does not hold for a parent's data, so each read of a
-//! clone has such a check beside it.
+//! clone has such a check beside it. So does a read that will probably find a hole, which saves a round trip.
 
 use std::sync::Arc;
 
@@ -20,7 +20,7 @@ use crate::ceph::Osds;
 use crate::spawn_for_lu;
 use crate::stored_image::StoredImage;
 
-/// Submits a read, which completes on `queue`. `guard` is dropped when librbd is done with the read. Call the function inside
+/// Submits a read, which completes on `queue`. `expects_hole` is only a hint. `guard` is dropped when librbd is done with the read. Call the function inside
 /// a tokio runtime.
 pub(crate) fn submit(
     image: &Image,
@@ -28,9 +28,11 @@ pub(crate) fn submit(
     queue: &Arc<CompletionQueue>,
     token: u64,
     (offset, len): (u64, usize),
+    expects_hole: bool,
     guard: impl Send + 'static,
 ) -> Result<(), SubmitError> {
-    let check = ReadCheck::begin(stored, image.header_changes(), offset, image.layout().stripe_unit);
+    let check =
+        ReadCheck::begin(stored, image.header_changes(), (offset, image.layout().stripe_unit), expects_hole);
     let runtime = Handle::current();
     let lu = crash_context::lu();
     image.read_inspected(
@@ -53,7 +55,8 @@ pub(crate) fn submit(
 /// Decides whether the data of one read needs a check of the fence.
 pub(crate) struct ReadCheck<O: Osds> {
     stored: Arc<StoredImage<O>>,
-    /// The check that runs beside a read of a clone.
+    may_have_parent: bool,
+    /// The check that runs beside the read.
     beside: Option<JoinHandle<Result<(), Errno>>>,
     offset: u64,
     stripe_unit: u64,
@@ -64,16 +67,17 @@ impl<O: Osds> ReadCheck<O> {
     pub(crate) fn begin(
         stored: &Arc<StoredImage<O>>,
         header_changes: u64,
-        offset: u64,
-        stripe_unit: u64,
+        (offset, stripe_unit): (u64, u64),
+        expects_hole: bool,
     ) -> Self {
-        let beside = stored.may_have_parent(header_changes).then(|| spawn_for_lu(stored.check_fence()));
-        Self { stored: stored.clone(), beside, offset, stripe_unit }
+        let may_have_parent = stored.may_have_parent(header_changes);
+        let beside = (may_have_parent || expects_hole).then(|| spawn_for_lu(stored.check_fence()));
+        Self { stored: stored.clone(), may_have_parent, beside, offset, stripe_unit }
     }
 
     /// Returns the check that must succeed before the host gets `data`, if there is one.
     pub(crate) fn fence_for(self, data: &[u8]) -> Option<impl Future<Output = Result<(), Errno>> + use<O>> {
-        (self.beside.is_some() || may_have_hole(data, self.offset, self.stripe_unit)).then_some(async move {
+        (self.may_have_parent || may_have_hole(data, self.offset, self.stripe_unit)).then_some(async move {
             match self.beside {
                 Some(fence) => fence.await.unwrap_or(Err(Errno::ECANCELED)),
                 None => self.stored.check_fence().await,

@@ -168,12 +168,9 @@ impl World {
     }
 
     async fn read(&self, offset: u64, len: u64) -> Result<Vec<u8>, Errno> {
-        let check = ReadCheck::begin(
-            &self.stored,
-            self.model.header_changes(),
-            offset,
-            self.model.layout().stripe_unit,
-        );
+        let (place, expects_hole) =
+            ((offset, self.model.layout().stripe_unit), (len / BLOCK).is_multiple_of(2));
+        let check = ReadCheck::begin(&self.stored, self.model.header_changes(), place, expects_hole);
         let data = self.model.read(offset, len as usize).await?;
         if let Some(fence) = check.fence_for(&data) {
             fence.await?;

@@ -14,7 +14,7 @@ use crate::object_parts::Part;
 
 /// The most checks of the fence that an image has in flight. Further callers share the next one, so the load on the
 /// header's OSD does not grow with the rate of reads.
-const PROBES_MAX: usize = 2;
+const PROBES_MAX: usize = 8;
 /// The most objects that one deallocation asks about at a time: those of the longest UNMAP, at the default object size.
 const QUERIES_MAX: usize = 128;
 
