@@ -80,6 +80,7 @@ pub(crate) struct Header {
     pub(crate) object_size: u64,
     /// Whether a missing data object is a hole. In a clone or a migrating image, it stands for the parent's data.
     pub(crate) has_holes: bool,
+    pub(crate) has_object_map: bool,
     /// Whether objects may exist that the object map denies. Only a rollback leaves them, so the image must have had a
     /// snapshot.
     pub(crate) may_have_unlisted: bool,
@@ -215,11 +216,13 @@ impl Osds for RadosImage {
         let has_parent = header.head_parent().is_some() || header.features.contains(Features::MIGRATING);
         let copies_on_read =
             has_parent && self.pool.image_options().await?.with_overrides(&header).copies_on_read();
+        let has_object_map = header.features.contains(Features::OBJECT_MAP);
         let header = Header {
             size: objects.end,
             object_size: objects.object_size,
             has_holes: is_plain(&header) && header.head_parent().is_none(),
-            may_have_unlisted: sequence != 0 && header.features.contains(Features::OBJECT_MAP),
+            has_object_map,
+            may_have_unlisted: sequence != 0 && has_object_map,
             has_parent,
             overlap: if header.migration.is_some() { u64::MAX } else { header.overlap },
             copies_on_read,

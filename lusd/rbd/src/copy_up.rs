@@ -155,6 +155,20 @@ impl<L: Librbd> CopyUps<L> {
         Ok(Some(self.reservation(image, missing, memory)))
     }
 
+    /// Copies up an object that no command needs yet, unless that would have to wait for memory. Without a parent, this only
+    /// lists the object.
+    pub(crate) async fn copy_ahead(&self, image: &L, part: Part) -> Result<(), Errno> {
+        let memory = self.parent.as_ref().map(|parent| parent.memory.try_take(1));
+        if matches!(memory, Some(None)) {
+            return Ok(());
+        }
+        image.copy_up(&[part]).await?;
+        if memory.is_some() {
+            self.done.insert(image.layout(), image.size(), [part.object].into_iter());
+        }
+        Ok(())
+    }
+
     async fn copy_in_batches(&self, parent: &Parent, image: &L, missing: &[Part]) -> Result<(), Errno> {
         for batch in missing.chunks(parent.memory.objects_max()) {
             let _memory = parent.take(image, batch.len()).await;

@@ -2,6 +2,7 @@
 //! directly to the OSDs where [`native`] allows it. The crate's README lists its assumptions about Ceph.
 #![forbid(unsafe_code)]
 
+mod ahead;
 mod ceph;
 mod copy_memory;
 mod copy_up;
@@ -39,9 +40,11 @@ use lusd_ceph::{Errno, Image, Mark, Pool, SubmitError, Token};
 use lusd_common::crash_context;
 use lusd_completion::{CompletionQueue, Mapped, Op, OpBuffers};
 use lusd_scsi::Operation;
+use parking_lot::Mutex;
 use smallvec::smallvec;
-use tokio::task::JoinHandle;
+use tokio::task::{JoinHandle, JoinSet};
 
+use self::ahead::Runs;
 use self::ceph::{OpenImage, RadosImage};
 pub use self::copy_memory::{CopyMemory, CopyShare};
 pub use self::copy_up::Parent;
@@ -61,6 +64,9 @@ const AT_ONCE: Option<std::future::Ready<()>> = None;
 /// Longer reads gain too little from merging, and their members would wait longer for their data.
 const MERGED_READ_MAX: u64 = (512 << 10) - 1;
 
+/// The most objects of an image that are being prepared ahead of its writers.
+const PREPARING_MAX: usize = 32;
+
 /// An RBD image that is open read-write, with its exclusive lock held.
 pub struct RbdBackend {
     open: OpenImage,
@@ -71,6 +77,9 @@ pub struct RbdBackend {
     copy_ups: Arc<CopyUps<OpenImage>>,
     /// `None` if large writes have no limit.
     writer: Option<Writer>,
+    runs: Runs,
+    /// The preparations ahead of those runs, which end with the back end.
+    preparing: Mutex<JoinSet<Result<(), Errno>>>,
 }
 
 impl RbdBackend {
@@ -89,7 +98,17 @@ impl RbdBackend {
         let native = native.map(|client| NativeReads::new(client, pool, image.clone(), stored.clone()));
         let copy_ups = CopyUps::new(stored.clone(), parent);
         let deallocator = Deallocator::new(stored.clone(), copy_ups.clone(), block_size);
-        Self { open: OpenImage { image, space }, native, deallocator, copy_ups, stored, writer }
+        let (runs, preparing) = Default::default();
+        Self {
+            open: OpenImage { image, space },
+            native,
+            deallocator,
+            copy_ups,
+            stored,
+            writer,
+            runs,
+            preparing,
+        }
     }
 
     fn deallocation(&self, offset: u64, len: u64) -> Deallocation<OpenImage> {
@@ -130,6 +149,28 @@ impl RbdBackend {
         });
     }
 
+    /// Counts a write, and [prepares](ahead) the objects ahead of it if it continues a run.
+    #[inline]
+    fn look_ahead(&self, offset: u64, len: u64) {
+        let (layout, space) = (self.open.image.layout(), &self.open.space);
+        if !self.open.image.wants_merged_requests() || layout.stripe_count != 1 || space.is_journaled() {
+            return;
+        }
+        // A clone's object needs no copy-up if one request replaces all of it.
+        let needs_no_help = self.copy_ups.is_clone() && len >= layout.object_size;
+        for object in self.runs.note_write(layout.object_size, offset, len).filter(|_| !needs_no_help) {
+            let mut preparing = self.preparing.lock();
+            // The host's write meets the error of a failed one again.
+            while preparing.try_join_next().is_some() {}
+            if preparing.len() < PREPARING_MAX {
+                let (open, stored, copy_ups) =
+                    (self.open.clone(), self.stored.clone(), self.copy_ups.clone());
+                let work = async move { ahead::prepare(&open, &stored, &copy_ups, object).await };
+                preparing.spawn(crash_context::inherit(work));
+            }
+        }
+    }
+
     /// Submits a write of data.
     #[inline]
     fn write_data(
@@ -140,6 +181,7 @@ impl RbdBackend {
         parts: WriteParts,
     ) -> Submitted {
         let len = parts.iter().map(|part| part.len() as u64).sum();
+        self.look_ahead(offset, len);
         let observer = self.native.as_ref().map(|native| native.track_change(Change::Data, offset, len));
         let (place, turn) = self.enter(offset, len, &parts).unzip();
         let observer = (observer.is_some() || place.is_some()).then_some(move |has_succeeded| {

@@ -26,7 +26,7 @@ use crate::large_writes::{LargeWrites, Writer};
 use crate::read::ReadCheck;
 use crate::space::Room;
 use crate::stored_image::StoredImage;
-use crate::write;
+use crate::{ahead, write};
 
 const DEFAULT_SEEDS: Range<u64> = 0..64;
 
@@ -39,6 +39,8 @@ enum Action {
     WriteZeroes,
     /// Asks for the extents that need a deallocation, as under RBD's limits.
     Query,
+    /// Prepares the first object of the range, as ahead of a sequential writer.
+    PrepareAhead,
     Snapshot,
     MirrorSnapshot,
     /// Another daemon takes over, and the old owner then gets one command of each kind.
@@ -52,8 +54,18 @@ enum Action {
 use Action::*;
 
 const COMMANDS: [Action; 5] = [Read, Write, Deallocate, WriteZeroes, Query];
-const EVENTS: [Action; 9] =
-    [Read, Write, Deallocate, Snapshot, MirrorSnapshot, Fence, FillPool, FillPoolBriefly, WriteAndSnapshot];
+const EVENTS: [Action; 10] = [
+    Read,
+    Write,
+    Deallocate,
+    PrepareAhead,
+    Snapshot,
+    MirrorSnapshot,
+    Fence,
+    FillPool,
+    FillPoolBriefly,
+    WriteAndSnapshot,
+];
 
 struct World {
     model: Model,
@@ -141,6 +153,10 @@ impl World {
                 for byte in bytes.clone().step_by(BLOCK as usize).filter(is_skipped) {
                     self.record(start, &(byte..byte + BLOCK), 0, Ok(()));
                 }
+            }
+            PrepareAhead => {
+                let object = model.state().store.locate(offset).0 as u64;
+                let _ = ahead::prepare(model, &self.stored, &self.copy_ups, object).await;
             }
             Snapshot | MirrorSnapshot => self.snapshot(action == MirrorSnapshot).await?,
             Fence => {
@@ -254,6 +270,7 @@ async fn run(seed: u64, event: Option<(Action, u32)>, without: Option<Rule>) -> 
     for _ in 0..rng.usize(..3) {
         actions.push((others[rng.usize(..others.len())], random_range(&mut rng), Some(rng.u64(..20))));
     }
+    actions.extend(seed.is_multiple_of(3).then(|| (PrepareAhead, actions[0].1.clone(), Some(seed % 20))));
     let overlapping = if rng.bool() { actions[0].1.clone() } else { random_range(&mut rng) };
     actions.extend(event.map(|(action, _)| (action, overlapping, None)));
     let tasks = JoinSet::from_iter(actions.iter().cloned().map(|(action, bytes, delay_ms)| {

@@ -224,6 +224,7 @@ impl Osds for Model {
                 size: SIZE,
                 object_size: store.layout.object_size,
                 has_holes: store.layout.stripe_count == 1 && !store.has_parent,
+                has_object_map: store.listed.is_some(),
                 may_have_unlisted: store.snapshot_sequence != 0
                     && store.listed.is_some()
                     && self.has(Rule::UnlistedObjects),
