@@ -188,14 +188,14 @@ const TRASH_EXAMPLES: &str = "Examples:\
 const CLONE_EXAMPLES: &str = "Examples:\
  \n    lus lu clone rbd/web1@monday rbd/web2\
  \n    lus lu clone rbd/web1 rbd/web2      clone the current contents\
- \n    lus lu clone rbd/gold@v1 rbd/vm1 --object-size 1M\
+ \n    lus lu clone rbd/gold@v1 rbd/vm1 --object-size 4M\
  \n\nThe clone is a separate disk with its own WWN and serial number. It inherits the source's block size, \
  vendor, product and zero detection. A clone in the same pool as its source also inherits the data pool. \
  The clone is writable, has no I/O limits and is not mirrored.\
  \n\nWithout @SNAPSHOT, the command creates a snapshot first. The clone depends on the snapshot until you run \
  `lus lu flatten`.\
- \n\nThe first write to each object of a clone copies the whole object from the parent. With --object-size 1M, that \
- is a quarter of the usual 4 MiB, but the clone has four times as many objects.\
+ \n\nThe first write to each object of a clone copies the whole object from the parent. That is why a clone has \
+ objects of 1 MiB instead of the usual 4 MiB, and so four times as many.\
  \n\nA disk cannot be cloned while it is being migrated or flattened.";
 
 const FLATTEN_EXAMPLES: &str = "Examples:\
@@ -463,7 +463,7 @@ pub(crate) enum LuCommand {
         #[arg(long, value_name = "POOL")]
         data_pool: Option<String>,
         /// RADOS object size: a power of two from 4K to 32M. A first write to an object copies it from the parent
-        /// [default: the parent's object size]
+        /// [default: at most 1M, or the parent's if that is striped or exceeds 2 TiB]
         #[arg(long, value_name = "SIZE", value_parser = shape::object_size)]
         object_size: Option<Size>,
         #[command(flatten)]

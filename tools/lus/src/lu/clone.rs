@@ -8,7 +8,7 @@ use std::fmt;
 use lus_map::caps::{PoolAccess, PoolNamespace};
 use lus_map::change::lu::DiskSettings;
 use lus_map::{ImageSpec, LuName, Timestamp, change, command};
-use lusd_ceph::{CreateOptions, Errno, ImageHeader, ImageLocation, Mark, OpenMode, Pool};
+use lusd_ceph::{CreateOptions, Errno, ImageHeader, ImageLocation, Layout, Mark, OpenMode, Pool};
 
 use super::disk::Disk;
 use super::observe::FLATTENING;
@@ -24,6 +24,11 @@ use crate::cluster::{caps, image};
 
 /// Number of timestamp digits in the name of a snapshot that is created automatically for a clone.
 const TIME_DIGITS: usize = 14;
+
+/// The object size of a new clone, whose first write to each object copies all of it.
+const OBJECT_BYTES: u64 = 1 << 20;
+/// A larger clone keeps its parent's object size, because the pause for a snapshot grows with the number of objects.
+const SMALL_OBJECTS_UP_TO: u64 = 2 << 40;
 
 /// The source of a clone: a snapshot (`rbd/web1@monday`) or an LU's current contents (`rbd/web1`).
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -102,10 +107,10 @@ pub(super) async fn clone(
         data_pool.iter().map(|pool| (PoolNamespace::new(pool, spec.namespace()), PoolAccess::Images)),
     );
     caps::require(session, &disk.map, &places).await?;
-    let snapshot = match &source.snapshot {
+    let (snapshot, size) = match &source.snapshot {
         Some(name) => {
             super::marks::check_not_half_erased(&disk, name).await?;
-            disk.snapshot(name).await?.name
+            disk.snapshot(name).await.map(|it| (it.name, it.size))?
         }
         None => {
             let time: String = session
@@ -118,11 +123,11 @@ pub(super) async fn clone(
                 .collect();
             let name = format!("{}-{time}", spec.image());
             disk.create(session, &name).await?;
-            name
+            (name, chain.header.size)
         }
     };
     session.claimed()?;
-    let object_size = object_size.map(|size| size.0);
+    let object_size = object_size.map(|size| size.0).or(default_object_size(chain.header.layout, size));
     // librbd would otherwise inherit the parent's striping, and refuse a stripe unit that exceeds the object size.
     let (stripe_unit, stripe_count) = (object_size, object_size.and(Some(1)));
     let options =
@@ -147,6 +152,12 @@ pub(super) async fn clone(
             Err(failure)
         }
     }
+}
+
+/// Returns the object size for a clone of `size` bytes, unless it keeps its parent's layout.
+fn default_object_size(parent: Layout, size: u64) -> Option<u64> {
+    let is_striped = parent.stripe_count != 1;
+    (parent.object_size > OBJECT_BYTES && !is_striped && size <= SMALL_OBJECTS_UP_TO).then_some(OBJECT_BYTES)
 }
 
 /// Checks that a clone which an earlier run has made has the requested object size.
@@ -324,7 +335,17 @@ async fn existing(
 
 #[cfg(test)]
 mod tests {
-    use super::source;
+    use super::*;
+
+    #[test]
+    fn clone_gets_smaller_objects_unless_it_is_striped_or_very_large() {
+        let layout =
+            |object_size, stripe_count| Layout { object_size, stripe_unit: object_size, stripe_count };
+        assert_eq!(default_object_size(layout(4 << 20, 1), 2 << 40), Some(1 << 20));
+        assert_eq!(default_object_size(layout(4 << 20, 1), (2 << 40) + 512), None);
+        assert_eq!(default_object_size(layout(4 << 20, 2), 1 << 30), None);
+        assert_eq!(default_object_size(layout(256 << 10, 1), 1 << 30), None);
+    }
 
     #[test]
     fn clone_source_is_an_lu_with_an_optional_snapshot() {

@@ -77,7 +77,7 @@ pub(crate) enum GroupCommand {
         #[arg(long, value_name = "POOL")]
         pool: Option<String>,
         /// RADOS object size: a power of two from 4K to 32M. A first write to an object copies it from the parent
-        /// [default: the object size of each member]
+        /// [default: at most 1M, or the parent's if that is striped or exceeds 2 TiB]
         #[arg(long, value_name = "SIZE", value_parser = super::shape::object_size)]
         object_size: Option<Size>,
         #[command(flatten)]

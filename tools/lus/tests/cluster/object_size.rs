@@ -74,9 +74,9 @@ fn remove(f: &Fixture, lu: &str) {
 #[test]
 fn first_small_write_to_a_clone_copies_one_of_its_own_objects() {
     let f = Fixture::new();
-    let [gold, usual, small] = names(["gold", "usual", "small"]);
+    let [gold, large, small] = names(["gold", "large", "small"]);
     let data = full_disk(&f, &gold, "");
-    for (clone, option, copied) in [(&usual, "", 4 << 20), (&small, "--object-size 1M", 1 << 20)] {
+    for (clone, option, copied) in [(&large, "--object-size 4M", 4 << 20), (&small, "", 1 << 20)] {
         let mut data = data.clone();
         f.lus(&format!("lu clone {gold} {clone} {option}")).message();
         write(&f, clone, &mut data, (5 * MIB + 8192, 4096), 2);
@@ -89,9 +89,11 @@ fn first_small_write_to_a_clone_copies_one_of_its_own_objects() {
             .contains("already exists")
     );
     assert!(
-        f.lus(&format!("lu clone {gold} {usual} --object-size 1M")).failure(EEXIST).contains("objects of 4")
+        f.lus(&format!("lu clone {gold} {large} --object-size 1M")).failure(EEXIST).contains("objects of 4")
     );
-    [small, usual, gold].iter().for_each(|lu| remove(&f, lu));
+    // A repeated command accepts a clone with another size than the default.
+    f.lus(&format!("lu clone {gold} {large} --if-not-exists")).message();
+    [small, large, gold].iter().for_each(|lu| remove(&f, lu));
 }
 
 #[test]
