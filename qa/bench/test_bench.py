@@ -50,8 +50,9 @@ class Rows(unittest.TestCase):
         wanted += ["rbd-4k-randrw-qd32-r1000", "rbd-4k-randrw-qd32-p50", "rbd-4k-randrw-qd32-p80", "rbd-clone-4k-randread-qd32", "rbd-ec-4k-randread-qd32", "rbd-ec-256k-read-qd8"]
         wanted += ["rbd-ec-opt-4k-randread-qd32", "rbd-4k-randrw-qd16", "rbd-4k-randwrite-qd1-busy", *(f"rbd-{kib}k-write-qd128" for kib in (512, 1024, 4096))]
         wanted += ["rbd-64k-write-qd8", "rbd-4k-write-qd32", "rbd-256k-write-qd8-i100", "rbd-ec-256k-write-qd8", "rbd-ec-64k-write-qd8", "rbd-ec-4k-write-qd32"]
+        wanted += ["rbd-8k-read-qd32", "rbd-64k-read-qd8", "rbd-64k-read-qd32"]
         self.assertEqual(sorted(names), sorted(wanted))
-        self.assertEqual(len(names), 38)
+        self.assertEqual(len(names), 41)
 
     def test_only_small_random_rows_have_small_objects(self):
         names = ("rbd-4k-randwrite-qd32", "rbd-4k-write-qd32", "rbd-ec-64k-write-qd8", "rbd-256k-randread-qd8")
@@ -70,7 +71,7 @@ class Rows(unittest.TestCase):
 
     def test_globs_keep_the_tables_order_and_name_each_row_once(self):
         chosen = rows.choose(["rbd-*-read-qd8", "null-4k-randread-qd32", "rbd-256k-*8"])
-        self.assertEqual([row.name for row in chosen], ["null-4k-randread-qd32", "rbd-256k-read-qd8", "rbd-256k-write-qd8", "rbd-ec-256k-read-qd8"])
+        self.assertEqual([row.name for row in chosen], ["null-4k-randread-qd32", "rbd-256k-read-qd8", "rbd-256k-write-qd8", "rbd-64k-read-qd8", "rbd-ec-256k-read-qd8"])
         self.assertEqual(rows.choose([]), list(rows.ROWS))
 
     def test_a_row_of_ones_own(self):

@@ -13,7 +13,7 @@ from typing import Any
 import clusters
 import qa
 from bench import figures, osd_requests, osds, probe, report
-from bench.bulk_work import OBJECTS, PATHS, ROWS, SIZE, Setup
+from bench.bulk_work import OBJECTS, PATHS, ROWS, Setup
 from bench.delay import Link
 from bench.variants import Variant
 
@@ -27,7 +27,7 @@ Figures = dict[str, Any]
 Results = dict[str, dict[str, list[Figures]]]
 # The title of each figure's column, and its digits.
 COLUMNS = {
-    "mb_per_s": ("MB/s", 0),
+    "mb_per_s": ("MB/s", 1),
     "in_flight": ("in flight", 1),
     "inside_osds": ("inside OSDs", 1),
     "requests": ("requests/obj", 1),
@@ -62,7 +62,7 @@ def restart(cluster: clusters.Cluster, variant: Variant, restarts_osds: bool) ->
         in_map.wait_until_up(name, epoch)
 
 
-def measure(cluster: clusters.Cluster, link: Link, delay_ms: float, work: Callable[[], float]) -> Figures:
+def measure(cluster: clusters.Cluster, link: Link, delay_ms: float, work: Callable[[], float], total: int) -> Figures:
     """Runs `work` with the delay. The figures of the cores are in percent of all of them."""
     lusds, osd_pids = [daemon.pid for daemon in cluster.daemons()], osds.pids(cluster)
 
@@ -76,7 +76,7 @@ def measure(cluster: clusters.Cluster, link: Link, delay_ms: float, work: Callab
     busy, lusd, osd = (100 * seconds / wall / (os.cpu_count() or 1) for seconds in spent)
     cores = {"idle_percent": max(0, 100 - busy), "lusd_percent": lusd, "osd_percent": osd}
     costs = osd_requests.figures(requests, OBJECTS, elapsed_s, delay_ms)
-    return {"mb_per_s": SIZE / elapsed_s / 1e6, **costs, **cores, "kinds": osd_requests.kinds(requests, OBJECTS)}
+    return {"mb_per_s": total / elapsed_s / 1e6, **costs, **cores, "kinds": osd_requests.kinds(requests, OBJECTS)}
 
 
 def ratios(results: Results) -> dict[str, dict[str, Any]]:
@@ -125,8 +125,8 @@ def run(cluster: clusters.Cluster, link: Link, options: argparse.Namespace, lus_
 
     def measure_path(name: str, path: str, side: str) -> None:
         rounds = results[f"{name} {path}"][side]
-        ROWS[name].work(ROWS[name], Setup(cluster, lus_load, path, lambda work: rounds.append(measure(cluster, link, options.delay, work))))
-        qa.say(f"{name} {path}, round {len(rounds)} of {options.rounds}, {side}: {rounds[-1]['mb_per_s']:.0f} MB/s")
+        ROWS[name].work(ROWS[name], Setup(cluster, lus_load, path, lambda work: rounds.append(measure(cluster, link, options.delay, work, ROWS[name].total))))
+        qa.say(f"{name} {path}, round {len(rounds)} of {options.rounds}, {side}: {rounds[-1]['mb_per_s']:.1f} MB/s")
 
     for name in options.bulk:
         for number in range(options.rounds):

@@ -40,10 +40,10 @@ class Served:
     def current_owner(self) -> str | None:
         return next((lu["owner"] for lu in self._cluster.lus_json("lu", "ls") if lu["name"] == self._image and lu["state"] == "serving"), None)
 
-    def stream(self, direction: str, size: int, depth: int, *options: str) -> float:
-        """Reads or writes the first SIZE bytes in order, and returns the seconds without the login."""
-        words = [f"--rw={direction}", f"--bs={size}", f"--iodepth={depth}", f"--size={SIZE}", f"--number-ios={SIZE // size}", "--runtime=3600"]
-        job = json.loads(qa.run([self._lus_load, self._url, "--format=json", *words, *options], timeout=3600).stdout)["jobs"][0][direction]
+    def stream(self, pattern: str, size: int, depth: int, *options: str, total: int = SIZE) -> float:
+        """Reads or writes `total` of the first SIZE bytes, and returns the seconds without the login."""
+        words = [f"--rw={pattern}", f"--bs={size}", f"--iodepth={depth}", f"--size={SIZE}", f"--number-ios={total // size}", "--runtime=3600"]
+        job = json.loads(qa.run([self._lus_load, self._url, "--format=json", *words, *options], timeout=3600).stdout)["jobs"][0][pattern.removeprefix("rand")]
         return float(job["total_ios"] / job["iops"])
 
     def fill(self) -> None:
@@ -71,9 +71,9 @@ class Setup:
     measure: Measure
 
     @contextlib.contextmanager
-    def disk(self, size: int = SIZE, is_nvme: bool = False, image: str = _IMAGE, parent: str | None = None) -> Iterator[Served]:
+    def disk(self, size: int = SIZE, is_nvme: bool = False, image: str = _IMAGE, parent: str | None = None, options: Sequence[str] = ()) -> Iterator[Served]:
         """A new thin disk or a clone, with a target of its own. qa.Failed if it has moved during the block."""
-        self.cluster.lus("lu", *(("clone", parent, image) if parent else ("create", image, f"{size >> 20}M")))
+        self.cluster.lus("lu", *(("clone", parent, image) if parent else ("create", image, f"{size >> 20}M")), *options)
         # A name is never used again, because LUS protects the hosts of a LUN that had another disk.
         target = qa.Target(self.cluster, f"{nvme.NQN if is_nvme else qa.IQN}:bulk-{time.time_ns()}")
         self.cluster.lus("target", "create", target.iqn, "--open")
@@ -97,11 +97,12 @@ class Setup:
 
 @dataclasses.dataclass(frozen=True)
 class Row:
-    """A kind of work, the bytes of one command, and the commands in flight."""
+    """A kind of work, the bytes of one command, the commands in flight, and the bytes of all commands."""
 
     work: Callable[["Row", Setup], None]
     size: int
     depth: int
+    total: int = SIZE
 
 
 def _write(row: Row, setup: Setup, disk: Served, old: Sequence[bytes]) -> None:
@@ -139,6 +140,19 @@ def clone(row: Row, setup: Setup) -> None:
         parent.fill()
         with setup.snapshot(_PARENT) as snapshot, setup.disk(parent=snapshot) as disk:
             _write(row, setup, disk, parent.samples())
+
+
+def clone_random(row: Row, setup: Setup, options: Sequence[str] = ()) -> None:
+    """So few writes that nearly each is the first to its object."""
+    with setup.disk(image=_PARENT) as parent:
+        parent.fill()
+        with setup.snapshot(_PARENT) as snapshot, setup.disk(parent=snapshot, options=options) as disk:
+            setup.measure(lambda: disk.stream("randwrite", row.size, row.depth, "--verify", "--seed=2", total=row.total))
+            disk.stream("read", MIB, 8, "--verify", "--seed=2")
+
+
+def clone_random_4m(row: Row, setup: Setup) -> None:
+    clone_random(row, setup, ("--object-size", "4M"))
 
 
 def snapshot(row: Row, setup: Setup) -> None:
@@ -196,6 +210,8 @@ ROWS = {
     "overwrite": Row(overwrite, 256 * KIB, 8),
     "fill": Row(fill, 256 * KIB, 8),
     "clone": Row(clone, 256 * KIB, 8),
+    "clone-random": Row(clone_random, 4 * KIB, 8, 24 * 4 * KIB),
+    "clone-random-4m": Row(clone_random_4m, 4 * KIB, 8, 24 * 4 * KIB),
     "snapshot": Row(snapshot, 256 * KIB, 8),
     "read": Row(read, 256 * KIB, 8),
     "xcopy": Row(copy, 16 * MIB, 1),

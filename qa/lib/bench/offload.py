@@ -157,6 +157,22 @@ def holes(setup: Setup) -> Figures:
     return result | ({"copy/read": result["copy_cpu_ms"] / result["read_cpu_ms"]} if copy_one else {})
 
 
+def ends(setup: Setup) -> Figures:
+    """Reads of 4 KiB at depth 1, in an object of which only the first MiB is written: behind that part, and within it."""
+    size, result = 4 * KIB, {}
+    with setup.maker.created("ends", OBJECT) as disk:
+        data = _fill(disk, MIB) + bytes(OBJECT - MIB)
+
+        def read(at: int) -> None:
+            qa.require(disk.read(at, size) == data[at : at + size], f"wrong data at {at}")
+
+        for name, start in (("end", 2 * MIB), ("data", 0)):
+            offsets = range(start, start + MIB, 4 * size)
+            read(start)
+            result[f"{name}_ms"] = setup.timed(_each(read, offsets)) / len(offsets)
+    return result | {"end/data": result["end_ms"] / result["data_ms"]}
+
+
 def clone(setup: Setup) -> Figures:
     """The first write of 4 KiB to each of eight objects of a clone, whose objects have 4 MiB like its parent's, or 1 MiB."""
     count, result = 8, {}
@@ -200,6 +216,7 @@ ROWS = {
     "zeroes": Row(zeroes, 1, "sent/written", 0.05),
     "copy": Row(copy, 100, "offloaded/host", 1.3, SIDES),
     "holes": Row(holes, 1, "copy/read", 1.3),
+    "ends": Row(ends, 4, "end/data", 1.2),
     "clone": Row(clone, 1, "1M_sent_mib", 1.1),
 }
 # NVMe Copy is as fast as EXTENDED COPY, apart from noise.

@@ -17,7 +17,7 @@ BLOCK_KIB_MAX = 4096  # one RBD object
 NVME_BLOCK_MAX = 1 << 20  # bytes; lusd's MDTS
 SIZE = 256 << 20  # bytes that every row reads or writes in; images and files are as large
 # With only 64 objects, a random read of a small block would often wait for a write to the same object.
-# Large blocks keep RBD's default. So do sequential rows, because librbd's scheduler works on each object.
+# Large blocks keep RBD's default. So do sequential rows, because a merged request ends with its object.
 SMALL_BLOCK_MAX, SMALL_OBJECT, LARGE_OBJECT = 64 << 10, SIZE // 2048, 4 << 20
 BUSY_WRITES_MIN = 500  # small writes in each measurement of a -busy row
 
@@ -112,6 +112,7 @@ def _table():
         if backend == "null":
             yield Row(backend, 4 << 10, "randread", 16, 4)
         if backend == "rbd":
+            yield from (Row(backend, kib << 10, "read", depth) for kib, depth in ((8, 32), (64, 8), (64, 32)))
             yield Row(backend, 64 << 10, "write", 8)
             yield Row(backend, 4 << 10, "write", 32)
             yield Row(backend, 256 << 10, "write", 8, idle=100)
