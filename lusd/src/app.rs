@@ -78,7 +78,7 @@ const LOG_INTERVAL: Duration = Duration::from_secs(1);
 /// the LUs have been handed over to other daemons.
 const STOP_MARGIN: Duration = Duration::from_secs(30);
 /// Exit code after a second termination signal: 128 + SIGTERM, following shell convention.
-const EXIT_TERMINATED: i32 = 128 + 15;
+const EXIT_TERMINATED: u8 = 128 + 15;
 
 /// The components and tasks of a running daemon.
 struct Running {
@@ -227,7 +227,7 @@ pub async fn run(
             "second signal received: exiting immediately; the next instance will fence the remaining clients"
         );
         log.flush_pending();
-        std::process::exit(EXIT_TERMINATED);
+        lusd_ceph::exit_immediately(EXIT_TERMINATED);
     });
     running.drain().await.map(|()| RunOutcome::Stopped)
 }

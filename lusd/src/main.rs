@@ -4,7 +4,6 @@
 use std::io::Write;
 use std::net::TcpListener;
 use std::path::Path;
-use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Context;
@@ -27,19 +26,21 @@ const EXIT_OTHER: u8 = 1;
 /// one.
 const EXIT_SUPERSEDED: u8 = 17;
 
-fn main() -> ExitCode {
-    match prepare() {
+fn main() {
+    let code = match prepare() {
         Ok(Start::Print(text)) => {
             // Ignore write errors: the reader may have closed the pipe.
             let _ = std::io::stdout().write_all(text.as_bytes());
-            ExitCode::SUCCESS
+            0
         }
         Ok(Start::Run(config, environment)) => match start(*config, &environment) {
             Ok(code) => code,
             Err(error) => fail(exit_code(&error), &format!("{error:#}")),
         },
         Err(error) => fail(error.exit_code(), &error.to_string()),
-    }
+    };
+    // A client can outlive the daemon's work, such as that of a fence proof which has just begun.
+    lusd_ceph::exit_after_closing(code)
 }
 
 enum Start {
@@ -67,7 +68,7 @@ fn prepare() -> Result<Start, ConfigError> {
     Ok(Start::Run(Box::new(config), environment))
 }
 
-fn start(mut config: Config, environment: &Environment) -> anyhow::Result<ExitCode> {
+fn start(mut config: Config, environment: &Environment) -> anyhow::Result<u8> {
     let working_dir = std::env::current_dir().ok();
     let earlier = RestartState::of_process();
     let detached = match earlier {
@@ -107,7 +108,7 @@ fn run_daemon(
     earlier: Option<RestartState>,
     working_dir: Option<&Path>,
     (listeners, helper): (Vec<TcpListener>, HelperSocket),
-) -> anyhow::Result<ExitCode> {
+) -> anyhow::Result<u8> {
     info!("{}, process lusd, pid {}, {}", version().trim_end(), std::process::id(), config.name);
     match process::raise_open_files() {
         Some(limit) => info!(limit, "open files"),
@@ -142,7 +143,7 @@ fn run_daemon(
     } else {
         warn!("ended");
     }
-    ended.map(|_| ExitCode::SUCCESS)
+    ended.map(|_| 0)
 }
 
 /// Returns the errno from Ceph or the system as the exit code, as Ceph's programs do.
@@ -159,8 +160,8 @@ fn exit_code(error: &anyhow::Error) -> u8 {
     number.and_then(|number| u8::try_from(number).ok()).filter(|number| *number != 0).unwrap_or(EXIT_OTHER)
 }
 
-fn fail(code: u8, text: &str) -> ExitCode {
+fn fail(code: u8, text: &str) -> u8 {
     // Standard error may be closed. The exit code still reports the failure.
     let _ = writeln!(lusd_common::blocking::Blocking(std::io::stderr()), "lusd: {text}");
-    ExitCode::from(code)
+    code
 }

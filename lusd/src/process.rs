@@ -14,7 +14,7 @@ use std::io::{Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, ExitCode, Stdio};
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, bail};
@@ -79,7 +79,7 @@ pub async fn release_memory() {
 ///
 /// # Errors
 /// If the child cannot be spawned.
-pub fn detach() -> anyhow::Result<ExitCode> {
+pub fn detach() -> anyhow::Result<u8> {
     let program = std::env::current_exe().context("cannot find the lusd executable")?;
     let args: Vec<OsString> = std::env::args_os().skip(1).collect();
     let mut child = Command::new(program)
@@ -95,11 +95,11 @@ pub fn detach() -> anyhow::Result<ExitCode> {
         stdout.take(READY.len() as u64).read_to_end(&mut output).context("cannot wait for the daemon")?;
     }
     if output == READY {
-        return Ok(ExitCode::SUCCESS);
+        return Ok(0);
     }
     let status = child.wait().context("cannot wait for the daemon")?;
     let code = status.code().and_then(|code| u8::try_from(code).ok()).filter(|code| *code != 0);
-    Ok(ExitCode::from(code.unwrap_or(1)))
+    Ok(code.unwrap_or(1))
 }
 
 /// State carried over from the daemon's previous run across a re-exec. See

@@ -76,5 +76,5 @@ pub use rbd::migration::{Migration, MigrationState};
 pub use rbd::mirror::PeerReports;
 pub use rbd::mirror_history::{HistoryEdit, MirrorHistory};
 pub use rbd::snapshot::{ImageSnapshot, LinkedImage};
-pub use reaper::exit_immediately;
+pub use reaper::{exit_after_closing, exit_immediately};
 pub use version::{flatten_skips_listed_objects, release, snapshots_exclude_blocked_writes};

@@ -61,6 +61,12 @@ pub fn exit_immediately(code: u8) -> ! {
     unsafe { libc::_exit(code.into()) }
 }
 
+/// Like [`exit_immediately`], but first gives the handles that are being closed some time.
+pub fn exit_after_closing(code: u8) -> ! {
+    wait_at_exit();
+    exit_immediately(code)
+}
+
 /// Starts the first reaper thread, so that [`run`] cannot fail later.
 pub(crate) fn start() -> io::Result<()> {
     let reaper = reaper();
