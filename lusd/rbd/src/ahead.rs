@@ -1,7 +1,8 @@
 //! Prepares the missing objects ahead of a sequential writer.
 //!
 //! The first write to an object waits for an update of the object map, and in a clone for a copy-up. A request that changes no
-//! data causes both in advance. Nothing waits for it, and the host's write still passes all of librbd's steps.
+//! data causes both in advance. The host's write still passes all of librbd's steps. Only a snapshot and a handover wait for
+//! the request, as for any write.
 //!
 //! An object that exists is left alone. If the object map denies it, as after an interrupted rollback, listing it would
 //! uncover its old data.

@@ -14,7 +14,7 @@
 
 use std::sync::Arc;
 
-use lusd_ceph::{Errno, Error};
+use lusd_ceph::{Errno, Error, flatten_skips_listed_objects};
 
 use crate::ceph::{Header, Librbd};
 use crate::copy_memory::{CopyShare, Taken};
@@ -77,6 +77,12 @@ impl<L: Librbd> CopyUps<L> {
     #[inline]
     pub(crate) fn is_clone(&self) -> bool {
         self.parent.as_ref().is_some_and(|parent| parent.is_clone)
+    }
+
+    /// Whether objects may be [copied ahead](Self::copy_ahead). An interrupted copy-up leaves its object listed but missing.
+    /// No host would repeat this one, and an old librbd's flatten would then lose the parent's data.
+    pub(crate) fn may_copy_ahead(&self) -> bool {
+        self.parent.as_ref().is_none_or(|parent| parent.is_clone && !flatten_skips_listed_objects())
     }
 
     /// See [`CopyShare::is_taking_turns`].

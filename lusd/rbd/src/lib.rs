@@ -40,7 +40,7 @@ use lusd_ceph::{Errno, Image, Mark, Pool, SubmitError, Token};
 use lusd_common::crash_context;
 use lusd_completion::{CompletionQueue, Mapped, Op, OpBuffers};
 use lusd_scsi::Operation;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use smallvec::smallvec;
 use tokio::task::{JoinHandle, JoinSet};
 
@@ -149,19 +149,25 @@ impl RbdBackend {
         });
     }
 
+    /// The preparations in flight. One that has failed only leaves its work to the host's write.
+    fn preparing(&self) -> MutexGuard<'_, JoinSet<Result<(), Errno>>> {
+        let mut preparing = self.preparing.lock();
+        while preparing.try_join_next().is_some() {}
+        preparing
+    }
+
     /// Counts a write, and [prepares](ahead) the objects ahead of it if it continues a run.
     #[inline]
     fn look_ahead(&self, offset: u64, len: u64) {
         let (layout, space) = (self.open.image.layout(), &self.open.space);
-        if !self.open.image.wants_merged_requests() || layout.stripe_count != 1 || space.is_journaled() {
+        let is_plain = layout.stripe_count == 1 && !space.is_journaled();
+        if !self.open.image.wants_merged_requests() || !is_plain || !self.copy_ups.may_copy_ahead() {
             return;
         }
         // A clone's object needs no copy-up if one request replaces all of it.
         let needs_no_help = self.copy_ups.is_clone() && len >= layout.object_size;
         for object in self.runs.note_write(layout.object_size, offset, len).filter(|_| !needs_no_help) {
-            let mut preparing = self.preparing.lock();
-            // The host's write meets the error of a failed one again.
-            while preparing.try_join_next().is_some() {}
+            let mut preparing = self.preparing();
             if preparing.len() < PREPARING_MAX {
                 let (open, stored, copy_ups) =
                     (self.open.clone(), self.stored.clone(), self.copy_ups.clone());
@@ -288,8 +294,10 @@ impl Backend for RbdBackend {
                 submitted(read::submit(image, &self.stored, queue, token, (offset, len), expects_hole, ()))
             }
             Primitive::Write { offset, data } => self.write_data(queue, token, offset, smallvec![data]),
-            // Completed writes are durable, so a flush only has to notice a lost lock.
-            Primitive::Flush if self.open.space.room() == Room::JournalStopped => {
+            // Completed writes are durable, so a flush only has to notice a lost lock. That of librbd would wait for preparations.
+            Primitive::Flush
+                if self.open.space.room() == Room::JournalStopped || !self.preparing().is_empty() =>
+            {
                 let fence = self.stored.check_fence();
                 spawn(queue, token, async { fence.await.map(|()| None) })
             }
