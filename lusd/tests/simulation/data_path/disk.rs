@@ -38,15 +38,6 @@ const SOURCES: u64 = 512 << 20;
 /// The space for each such number: one extent for each of up to three LUs.
 const SOURCE_BYTES: u64 = 3 * EXTENT_BYTES as u64;
 
-/// For NVMe hosts, the [`STREAM_EXTENTS`] are the single blocks from this offset on.
-const NVME_STREAMS: usize = STREAM_EXTENTS.start * NVME_EXTENT_BYTES;
-
-/// Returns the first block of an extent, for NVMe hosts.
-pub(crate) fn nvme_lba(extent: usize) -> u64 {
-    let whole = extent.min(STREAM_EXTENTS.start);
-    (whole * NVME_EXTENT_BYTES / BLOCK_BYTES + extent - whole) as u64
-}
-
 /// Returns the start of [`EXTENT_BYTES`] that hold `number` on `lu`, and that no copy may read on another LU.
 pub(crate) fn source_lba(lu: usize, number: u64) -> u64 {
     (SOURCES + number * SOURCE_BYTES + (lu * EXTENT_BYTES) as u64) / BLOCK_BYTES as u64
@@ -137,12 +128,8 @@ pub(super) struct Image {
 
 impl Image {
     fn covered(&self, offset: u64, bytes: usize) -> Range<usize> {
-        let (first, offset, size) = match (self.protocol, offset as usize) {
-            (Protocol::Iscsi, offset) => (0, offset, EXTENT_BYTES),
-            (_, offset @ NVME_STREAMS..) => (STREAM_EXTENTS.start, offset - NVME_STREAMS, BLOCK_BYTES),
-            (_, offset) => (0, offset, NVME_EXTENT_BYTES),
-        };
-        first + offset / size..first + (offset + bytes).div_ceil(size)
+        let size = if self.protocol == Protocol::Iscsi { EXTENT_BYTES } else { NVME_EXTENT_BYTES };
+        offset as usize / size..(offset as usize + bytes).div_ceil(size)
     }
 
     /// Returns the step that `op` will be logged as, if any, and how long `op` takes.
