@@ -576,6 +576,19 @@ fn lost_secrets_do_not_count_as_empty_although_no_daemon_has_run_on_the_map() {
 }
 
 #[test]
+fn old_backup_without_its_secrets_file_locks_the_hosts_whose_secrets_are_lost() {
+    let site = Site::new();
+    site.run(&format!("host add {TARGET} {HOST}"));
+    site.run(&format!("host auth set {TARGET} {HOST}"));
+    // Such a backup counts its secrets, but does not name their hosts.
+    let map = site.f.runtime.block_on(site.f.store().load()).unwrap();
+    std::fs::write(site.path("old"), Backup::new((*map).clone(), 1).to_text()).unwrap();
+    site.lose_secrets();
+    let said = site.restore("old");
+    assert!(site.f.lus(&format!("host ls {TARGET}")).data().contains("locked"), "{said}");
+}
+
+#[test]
 fn lost_secrets_stay_lost_if_the_restore_cannot_replace_the_map() {
     let site = Site::new();
     site.run("discovery auth set");

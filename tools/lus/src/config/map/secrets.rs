@@ -84,6 +84,8 @@ impl SecretsRestore {
             Some(subjects) => Self::Lock { file, subjects, is_exact: true },
             None if is_intact() => Self::Nothing,
             None => {
+                // The hosts of a map that has outlived its secrets may have had any.
+                let current = if session.has_lost_secrets().await? { None } else { current };
                 Self::Lock { file, subjects: newly_exposed(backup.map(), current, &stored), is_exact: false }
             }
         })
