@@ -98,7 +98,7 @@ def race(rng: random.Random, area: range, _disk_size: int, block_size: int) -> l
 
 
 def stream(rng: random.Random, area: range, disk_size: int, block_size: int) -> list[Command]:
-    """Adjacent reads or writes on one path, which the daemon merges, and the commands of a burst at or just beyond them."""
+    """Adjacent reads or writes on one path, and the commands of a burst at or just beyond them."""
     verb, portal = rng.choice((Verb.READ, Verb.WRITE, Verb.WRITE)), rng.randrange(2)
     length = min(rng.choice(STREAM_LENGTHS), len(area) // 8)
     length += -length % block_size
