@@ -278,7 +278,7 @@ impl RestoreArgs {
         if let Some(before) = there.map {
             recorder.note_change(session, before, &map).await?;
         }
-        let secrets = secrets.begin(session, there.map).await?;
+        let begun = secrets.begin(session, there.map, backup.map()).await?;
         let missing = if backup.is_from_cluster(fsid) {
             Vec::new()
         } else {
@@ -302,20 +302,19 @@ impl RestoreArgs {
         }
         let luns = there.map.map(|before| NoteChanges::between(before, &map)).unwrap_or_default();
         if let Some(before) = there.map {
-            let (ended, begun, revocation) = tokio::join!(
+            let (ended, noted, revocation) = tokio::join!(
                 ended_luns::write(session, (before, &map), &luns.ended),
                 begun_luns::write(session, &map, luns.begun_or_moved()),
                 recorder.note_change(session, before, &map)
             );
             revocation?;
-            if !ended.is_empty() || begun.is_err() {
+            if !ended.is_empty() || noted.is_err() {
                 recorder.note_unmap(session, before, &map).await?;
                 warnings.push(losses::UNNOTED.to_owned());
             }
         }
         let notified = store.replace(over, map.clone(), &increment).await?;
-        let finished = secrets.finish(session).await;
-        let (secrets, locks) = (secrets.plan, secrets.plan.remaining_locks(session, backup.map()).await);
+        let finished = begun.finish(session).await;
         // The leader archives it too, but the map could be lost or replaced before there is one.
         let _ = store.archive(&increment).await;
         // A daemon that misses the notify picks up the new map on its next poll.
@@ -334,12 +333,17 @@ impl RestoreArgs {
             "restored {said} from epoch {}; the map is now at epoch {epoch}",
             backup.map().epoch()
         ));
+        if let Err(failure) = begun.remove_interim_locks(session).await {
+            let why = failure.message;
+            warnings.push(format!("the hosts and open targets that the backup lacks stay locked: {why}"));
+        }
+        let locks = secrets.remaining_locks(session, backup.map()).await;
         reply = kept.into_iter().chain(warnings).chain(locks).fold(reply, Reply::note);
         if let Err(failure) = finished {
             let why =
                 format!("the restore of the secrets is incomplete: {}; repeat the restore", failure.message);
             reply = reply.with_failure(Failure::new(failure.errno, why));
-        } else if let Err(failure) = secrets.remove_withdrawn(session).await {
+        } else if let Err(failure) = begun.remove_withdrawn(session).await {
             let why = format!(
                 "keys that the backup has withdrawn still work: {}; repeat the restore",
                 failure.message

@@ -589,7 +589,7 @@ fn old_backup_without_its_secrets_file_locks_the_hosts_whose_secrets_are_lost() 
 }
 
 #[test]
-fn lost_secrets_stay_lost_if_the_restore_cannot_replace_the_map() {
+fn newer_host_is_locked_if_a_restore_of_lost_secrets_cannot_replace_the_map() {
     let site = Site::new();
     site.run("discovery auth set");
     site.back_up("nightly");
@@ -613,9 +613,55 @@ fn lost_secrets_stay_lost_if_the_restore_cannot_replace_the_map() {
     ));
     site.f.mon(json!({"prefix": "auth del", "entity": user}));
     assert!(failed.code != 0 && failed.stderr.contains("lus_map"), "{failed:?}");
-    assert!(site.f.lus(&format!("host ls {TARGET}")).data().contains("unknown"));
+    assert!(site.f.lus(&format!("host ls {TARGET}")).data().contains("locked"));
     site.restore("nightly");
     assert!(site.f.lus("discovery auth ls").data().contains("discovery"));
+}
+
+#[test]
+fn restore_of_lost_secrets_leaves_only_a_restriction_for_a_host_that_it_drops() {
+    let site = Site::new();
+    site.run("discovery auth set");
+    site.back_up("nightly");
+    site.run(&format!("host add {TARGET} {HOST}"));
+    site.lose_secrets();
+    site.restore("nightly");
+    let secrets = site.f.lus(&format!("host auth ls {TARGET}"));
+    assert!(!secrets.data().contains(HOST), "{secrets:?}");
+    // The host may have had a secret, and the restore remembers that.
+    let restrictions = site.f.lus("restriction ls");
+    assert!(restrictions.data().contains(HOST), "{restrictions:?}");
+}
+
+#[test]
+fn map_stays_if_its_lost_secrets_cannot_be_restored() {
+    let site = Site::new();
+    site.run("discovery auth set");
+    site.back_up("nightly");
+    site.run(&format!("host add {TARGET} {HOST}"));
+    site.lose_secrets();
+    let (user, pool) = (format!("client.{}", unique("user")), &site.f.map_pool);
+    let osd = format!("allow r, allow rwx pool={IMAGES}, allow rwx pool={pool} namespace=\"\"");
+    let request =
+        json!({"prefix": "auth get-or-create", "entity": user, "caps": ["mon", "allow r", "osd", osd]});
+    std::fs::write(site.path("keyring"), site.f.mon(request)).unwrap();
+    let options = format!("--name {user} --keyring {}", site.path("keyring"));
+    let failed = site.f.lus(&format!("{options} map restore {} {SURE}", site.path("nightly")));
+    site.f.mon(json!({"prefix": "auth del", "entity": user}));
+    assert!(failed.code != 0 && failed.stderr.contains("may not use the CHAP secrets"), "{failed:?}");
+    assert!(site.f.lus(&format!("host ls {TARGET}")).data().contains(HOST));
+}
+
+#[test]
+fn backup_of_another_cluster_asks_before_it_replaces_lost_secrets() {
+    let site = Site::new();
+    site.run("discovery auth set");
+    site.lose_secrets();
+    let map = LusMap::create(&change::create(Uuid::from_u128(7), &site.f.store().origin())).unwrap();
+    std::fs::write(site.path("foreign"), Backup::new(map, 1).to_text()).unwrap();
+    let refused =
+        site.f.lus(&format!("map restore {} --confirm replace-map,disruption", site.path("foreign")));
+    assert!(refused.failure(1).contains("may lack those that were set here"), "{refused:?}");
 }
 
 #[test]

@@ -89,11 +89,13 @@ pub(super) async fn add_risks(
         }
         _ => None,
     };
-    if let Some(loss) = loss.filter(|_| backup.secrets() == 0) {
-        let why =
-            format!("the secrets {loss}, and this backup has none, so every host could log in without one");
-        risks.add(Risk::WiderAccess, Failure::new(Errno::EPERM, why));
-    }
+    let lack = match (backup.secrets(), backup.is_from_cluster(fsid)) {
+        (0, _) => Some("has none, so every host could log in without one"),
+        (_, false) => Some("is from another cluster, so it may lack those that were set here"),
+        _ => None,
+    };
+    let why = loss.zip(lack).map(|(loss, lack)| format!("the secrets {loss}, and this backup {lack}"));
+    risks.add_if_any(Risk::WiderAccess, why);
     let merged = match secrets {
         SecretsRestore::Merge(saved) => {
             let own = stored.as_ref().unwrap_or(saved);

@@ -157,86 +157,107 @@ impl SecretsRestore {
         })
     }
 
-    /// Removes the keys that the backup has withdrawn. The daemons must have the restored map first, because the replaced
-    /// one may admit their hosts.
-    pub(super) async fn remove_withdrawn(&self, session: &Session) -> Result<()> {
-        let Self::Merge(saved) = self else { return Ok(()) };
-        let step = |stored: &Secrets| stored.without_withdrawn(saved);
-        if session.stored_secrets().await?.as_ref().map(step).transpose()?.flatten().is_some() {
-            if let Some(warning) = session.unconfirmed_warning()
-                && session.map().await?.meta().is_enabled()
-            {
-                return Err(Failure::new(Errno::EAGAIN, warning));
-            }
-            auth::await_map_on_daemons(session).await?;
-            session.change_secrets(step).await?;
-        }
-        Ok(())
-    }
-
-    /// Does the part that precedes the replacement of the `current` map. An interruption must leave no host without its secret.
-    /// So the secrets come first, unless `current` has outlived its own: the backup's would not cover its newer hosts.
-    pub(super) async fn begin(&self, session: &Session, current: Option<&LusMap>) -> Result<Begun<'_>> {
-        let are_lost = match (session.has_lost_secrets().await, self) {
-            (Ok(are_lost), _) => are_lost,
+    /// Changes the stored secrets, before `restored` replaces the `current` map. An interruption must leave no host without
+    /// its secret. So if `current` has outlived its secrets, the same write locks out the hosts that only it admits.
+    pub(super) async fn begin(
+        &self,
+        session: &Session,
+        current: Option<&LusMap>,
+        restored: &LusMap,
+    ) -> Result<Begun<'_>> {
+        let (lost, may_use) = match (session.has_lost_secrets().await, self) {
+            (Ok(are_lost), _) => (current.filter(|_| are_lost), true),
             // The restore of a backup without secrets needs no access to them.
-            (Err(_), Self::Nothing) => {
-                let are_expected = current.is_some_and(LusMap::has_run_daemon);
-                return Ok(Begun { plan: self, is_deferred: false, are_expected });
-            }
+            (Err(_), Self::Nothing) => (None, false),
             (Err(failure), _) => return Err(failure),
         };
-        if are_lost {
-            // The restored map must keep the daemons waiting for them too.
+        let empty = Secrets::new(Default::default());
+        let (saved, missing) = match self {
+            Self::Nothing => (&empty, &[][..]),
+            Self::Merge(saved) => (saved, &[][..]),
+            Self::Lock { subjects, .. } => (&empty, &subjects[..]),
+        };
+        let mut interim = lost.map(|map| newly_exposed(map, Some(restored), saved)).unwrap_or_default();
+        interim.retain(|subject| !missing.contains(subject));
+        let mut locks = Vec::new();
+        for subject in missing.iter().chain(&interim) {
+            let random = Credentials::new(auth::default_names(subject).0, auth::generate_for(subject)?)?;
+            locks.push((subject.clone(), Some(Chap::lock(random))));
+        }
+        let step = |stored: &Secrets| {
+            let merged = stored.merged(saved)?;
+            let now = merged.as_ref().unwrap_or(stored);
+            let unset = Vec::from_iter(locks.iter().filter(|(it, _)| now.chap(it).is_none()).cloned());
+            if unset.is_empty() { Ok(merged) } else { now.with_changes(&unset).map(Some) }
+        };
+        if !matches!(self, Self::Nothing) || !locks.is_empty() {
+            session.restore_secrets(step).await?;
+        }
+        if lost.is_some() {
+            session.create_secrets().await?;
+        }
+        let exist = may_use && session.create_secrets().await.is_ok();
+        let are_expected = exist || current.is_some_and(LusMap::has_run_daemon);
+        if are_expected && current.is_some() {
+            // The restored map has run no daemon, and must not take lost secrets for empty ones.
             session.store().expect_secrets().await?;
-            return Ok(Begun { plan: self, is_deferred: true, are_expected: true });
         }
-        self.apply(session).await?;
-        Ok(Begun { plan: self, is_deferred: false, are_expected: session.create_secrets().await.is_ok() })
-    }
-
-    /// Changes the stored secrets.
-    async fn apply(&self, session: &Session) -> Result<()> {
-        match self {
-            Self::Nothing => Ok(()),
-            Self::Merge(saved) => session.restore_secrets(|stored| stored.merged(saved)).await.map(drop),
-            Self::Lock { subjects, .. } => {
-                let mut locks = Vec::new();
-                for subject in subjects {
-                    let random =
-                        Credentials::new(auth::default_names(subject).0, auth::generate_for(subject)?)?;
-                    locks.push((subject.clone(), Some(Chap::lock(random))));
-                }
-                let lock = |stored: &Secrets| {
-                    let unset = locks.iter().filter(|(subject, _)| stored.chap(subject).is_none());
-                    stored.with_changes(&Vec::from_iter(unset.cloned())).map(Some)
-                };
-                session.restore_secrets(lock).await.map(drop)
-            }
-        }
+        Ok(Begun { plan: self, interim, must_expect: are_expected && current.is_none() })
     }
 }
 
 /// A restore of the secrets that waits for the replacement of the map.
 pub(super) struct Begun<'a> {
-    pub(super) plan: &'a SecretsRestore,
-    is_deferred: bool,
-    /// Whether the secrets are known to exist, or to have existed.
-    are_expected: bool,
+    plan: &'a SecretsRestore,
+    /// The subjects that are locked out only until the daemons have the restored map.
+    interim: Vec<Subject>,
+    /// Whether the map has yet to record that the secrets exist.
+    must_expect: bool,
 }
 
 impl Begun<'_> {
-    /// Does the part that follows the replacement of the map.
+    /// Does the part that directly follows the replacement of the map.
     pub(super) async fn finish(&self, session: &Session) -> Result<()> {
-        if self.is_deferred {
-            self.plan.apply(session).await?;
-            session.create_secrets().await?;
-        }
-        if self.are_expected {
+        if self.must_expect {
             session.store().expect_secrets().await?;
         }
         Ok(())
     }
+
+    /// Removes the keys that the backup has withdrawn.
+    pub(super) async fn remove_withdrawn(&self, session: &Session) -> Result<()> {
+        let SecretsRestore::Merge(saved) = self.plan else { return Ok(()) };
+        let step = |stored: &Secrets| stored.without_withdrawn(saved);
+        if session.stored_secrets().await?.as_ref().map(step).transpose()?.flatten().is_some() {
+            await_restored_map(session).await?;
+            session.change_secrets(step).await?;
+        }
+        Ok(())
+    }
+
+    /// Removes the locks that only the replaced map has needed.
+    pub(super) async fn remove_interim_locks(&self, session: &Session) -> Result<()> {
+        if !self.interim.is_empty() {
+            await_restored_map(session).await?;
+            let step = |stored: &Secrets| {
+                let locked = self.interim.iter().filter(|it| stored.chap(it).is_some_and(Chap::is_lock));
+                let removals = Vec::from_iter(locked.map(|subject| (subject.clone(), None)));
+                (!removals.is_empty()).then(|| stored.with_changes(&removals)).transpose()
+            };
+            session.restore_secrets(step).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Must precede each removal from the secrets, because the replaced map may admit those hosts.
+async fn await_restored_map(session: &Session) -> Result<()> {
+    if let Some(warning) = session.unconfirmed_warning()
+        && session.map().await?.meta().is_enabled()
+    {
+        return Err(Failure::new(Errno::EAGAIN, warning));
+    }
+    auth::await_map_on_daemons(session).await
 }
 
 /// The hosts and open targets to which `restored` gives access without a secret, and `current` does not.
