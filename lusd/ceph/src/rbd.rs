@@ -18,6 +18,5 @@ pub(crate) mod mirror;
 pub(crate) mod mirror_history;
 pub(crate) mod object_map;
 pub(crate) mod readers;
-pub(crate) mod scheduler;
 pub(crate) mod snapshot;
 pub(crate) mod untrimmed;

@@ -27,7 +27,6 @@ use crate::{
     },
     rados::pending::Pending,
     rados::pool_limit::{Service, blocking, blocking_with, permit},
-    rbd::scheduler,
     reaper,
 };
 
@@ -179,7 +178,6 @@ impl Cluster {
         if options.for_images {
             // Check after connecting, when the monitors' configuration has been applied too.
             require_safe(handle.0)?;
-            replace_default(&handle, scheduler::MAX_DELAY)?;
         }
         let address = address(&handle)?;
         let fsid = fsid(&handle)?;

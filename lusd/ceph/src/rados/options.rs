@@ -140,6 +140,8 @@ impl ClusterOptions {
         self.option("rbd_atime_update_interval", "0")
             // Otherwise the submitting thread waits for librbd's locks, and one image can stall a whole shard.
             .option("rbd_non_blocking_aio", "true")
+            // The shards merge adjacent writes. The scheduler would let only one request for each object reach its OSD.
+            .option("rbd_io_scheduler", "none")
     }
 
     /// Makes [`Image::lock_acquire`](crate::Image::lock_acquire) fail instead of fencing an unresponsive holder. The caller

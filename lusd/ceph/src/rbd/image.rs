@@ -20,7 +20,6 @@ use crate::{
     maintenance::preparations::{Preparation, Unsubmitted},
     rados::cluster::text,
     rados::pool_limit::blocking_in,
-    rbd::scheduler,
     reaper,
 };
 
@@ -82,10 +81,6 @@ pub(crate) struct Inner {
     data_pool_id: i64,
     /// The write bandwidth limit from RBD QoS, in bytes per second. See [`Image::rate_limit`].
     rate_limit: OnceLock<Option<u64>>,
-    /// Whether large writes get the hints of [`scheduler`].
-    separates_large_writes: AtomicBool,
-    /// Whether the image was opened without librbd's scheduler.
-    has_no_scheduler: AtomicBool,
     /// See [`Image::wants_merged_requests`].
     wants_merged_requests: AtomicBool,
     /// Number of extent queries in flight.
@@ -217,13 +212,6 @@ impl Inner {
         self.size.load(Ordering::Relaxed)
     }
 
-    /// Returns the operation flags of a write.
-    #[inline]
-    pub(crate) fn write_flags(&self, offset: u64, len: u64) -> c_int {
-        let is_separated = self.separates_large_writes.load(Ordering::Relaxed);
-        if is_separated { scheduler::separating_flags(offset, len) } else { 0 }
-    }
-
     /// Updates the cached size from librbd. May block on the cluster, so it must not run on a librbd thread or in async
     /// code.
     pub(crate) fn update_size(&self) -> Result<()> {
@@ -241,7 +229,7 @@ impl Inner {
         }
         self.updates.send_replace(self.size());
         // librbd applies a new QoS limit with the header. The lock keeps an older result from replacing a newer one.
-        if self.has_no_scheduler.load(Ordering::Relaxed) {
+        if self.mode == OpenMode::ReadWrite {
             let is_unlimited = ImageOptions::of_image(self).is_ok_and(|options| !options.has_qos_limit());
             self.wants_merged_requests.store(is_unlimited, Ordering::Relaxed);
         }
@@ -265,8 +253,6 @@ impl Inner {
             layout: Layout { object_size: 0, stripe_unit: 0, stripe_count: 0 },
             data_pool_id: -1,
             rate_limit: OnceLock::new(),
-            separates_large_writes: AtomicBool::new(false),
-            has_no_scheduler: AtomicBool::new(false),
             wants_merged_requests: AtomicBool::new(false),
             extent_queries: Arc::default(),
             mode,
@@ -358,12 +344,8 @@ impl Image {
             options.check()?;
         }
         self.inner.rate_limit.get_or_init(|| options.rate_limit());
-        let has_one_pool = self.inner.pool.as_ref().is_some_and(|pool| pool.id() == self.inner.data_pool_id);
-        let is_separating = has_one_pool && options.has_our_write_delay();
-        self.inner.separates_large_writes.store(is_separating, Ordering::Relaxed);
-        let may_merge = self.mode() == OpenMode::ReadWrite && options.has_no_scheduler();
-        self.inner.has_no_scheduler.store(may_merge, Ordering::Relaxed);
-        self.inner.wants_merged_requests.store(may_merge && !options.has_qos_limit(), Ordering::Relaxed);
+        let may_merge = self.mode() == OpenMode::ReadWrite && !options.has_qos_limit();
+        self.inner.wants_merged_requests.store(may_merge, Ordering::Relaxed);
         Ok(self)
     }
 
@@ -483,7 +465,7 @@ impl Image {
         self.inner.rate_limit.get().copied().flatten()
     }
 
-    /// Whether the caller should merge adjacent requests: librbd does not, and has no QoS limit that would count them as one.
+    /// Whether the caller should merge adjacent requests: librbd has no QoS limit that would count them as one.
     #[inline]
     pub fn wants_merged_requests(&self) -> bool {
         self.inner.wants_merged_requests.load(Ordering::Relaxed)

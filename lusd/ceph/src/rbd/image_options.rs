@@ -12,7 +12,6 @@ use crate::rados::options::{IMAGE_SAFETY, JOURNAL_PAYLOAD, is_safe};
 use crate::rados::pool_limit::blocking_in;
 use crate::rbd::header::OPTION_PREFIX;
 use crate::rbd::image::Inner;
-use crate::rbd::scheduler::{MAX_DELAY, MAX_DELAY_MS};
 use crate::{Error, ImageHeader, Pool, Result};
 
 /// Maximum number of options accepted from librbd's list (16.2 has about 64).
@@ -24,21 +23,18 @@ const OTHER_LIMITS: [&str; 4] =
     ["rbd_qos_iops_limit", "rbd_qos_read_iops_limit", "rbd_qos_write_iops_limit", "rbd_qos_read_bps_limit"];
 /// The number of mirror snapshots that librbd keeps for a peer.
 const MIRROR_SNAPSHOT_LIMIT: &str = "rbd_mirroring_max_mirroring_snapshots";
-const SCHEDULER: &str = "rbd_io_scheduler";
 const COPY_ON_READ: &str = "rbd_clone_copy_on_read";
 
 /// The names of the librbd options that LUS checks, and that [`ImageOptions`] therefore stores.
 pub(crate) fn checked() -> impl Iterator<Item = &'static str> {
     IMAGE_SAFETY.into_iter().map(|(name, _)| name).chain(RATE_LIMITS).chain(OTHER_LIMITS).chain([
         JOURNAL_PAYLOAD.0,
-        MAX_DELAY.0,
-        SCHEDULER,
         MIRROR_SNAPSHOT_LIMIT,
         COPY_ON_READ,
     ])
 }
 
-/// The librbd options that LUS checks (safety settings, QoS limits and the scheduler's delay), each with its value and
+/// The librbd options that LUS checks (safety settings and QoS limits), each with its value and
 /// the level that sets it: client, pool or image.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ImageOptions(BTreeMap<&'static str, (String, &'static str)>);
@@ -115,16 +111,6 @@ impl ImageOptions {
         self.0
             .get(COPY_ON_READ)
             .is_some_and(|(value, _)| !value.eq_ignore_ascii_case("false") && value != "0")
-    }
-
-    /// Whether librbd's scheduler, which holds writes back to merge them, is off.
-    pub(crate) fn has_no_scheduler(&self) -> bool {
-        self.0.get(SCHEDULER).is_some_and(|(value, _)| value == "none")
-    }
-
-    /// Whether the scheduler's delay is the one that LUS sets by default.
-    pub(crate) fn has_our_write_delay(&self) -> bool {
-        self.0.get(MAX_DELAY.0).is_some_and(|(value, _)| number(value) == Some(MAX_DELAY_MS))
     }
 
     /// The limit on the size of the journal entries that a client for image I/O writes, in bytes, and the level that sets it.

@@ -210,7 +210,7 @@ impl Image {
     }
 
     /// Writes the concatenation of `data` at `offset`. librbd copies the data first (see `rbd_disable_zero_copy_writes`
-    /// in the image client options). Only a write of one buffer gets the hints of `rbd::scheduler`.
+    /// in the image client options).
     ///
     /// # Errors
     /// See [`SubmitError`].
@@ -233,7 +233,6 @@ impl Image {
         }
         if let [part] = &data[..] {
             let part = part.as_ptr();
-            let flags = self.inner.write_flags(offset, len as u64);
             let op = Op::new(queue, token, Some(self.inner.clone()), OpBuffers::Write(data), 0);
             // SAFETY: the operation owns `len` bytes at `part` until it completes; the range is inside the image.
             return self.submit_change(
@@ -241,7 +240,7 @@ impl Image {
                 observer,
                 offset..offset + len as u64,
                 move |image, completion| unsafe {
-                    sys::rbd_aio_write2(image, offset, len, part.cast(), completion, flags)
+                    sys::rbd_aio_write2(image, offset, len, part.cast(), completion, 0)
                 },
             );
         }

@@ -38,10 +38,6 @@ pub const LIBRADOS_CREATE_IDEMPOTENT: c_int = 0;
 pub const LIBRADOS_CREATE_EXCLUSIVE: c_int = 1;
 /// `cmpxattr` and `omap_cmp`: the whole operation fails with ECANCELED unless the values are equal.
 pub const LIBRADOS_CMPXATTR_OP_EQ: c_int = 1;
-/// A hint that the object is accessed at random.
-pub const LIBRADOS_OP_FLAG_FADVISE_RANDOM: c_int = 4;
-/// A hint that the object is accessed sequentially.
-pub const LIBRADOS_OP_FLAG_FADVISE_SEQUENTIAL: c_int = 8;
 /// Orders a read with the writes to its object.
 pub const LIBRADOS_OPERATION_ORDER_READS_WRITES: c_int = 4;
 /// Sends an operation although its pool is full.

@@ -48,16 +48,6 @@ async fn tcp_prefetch_size_is_raised_unless_configured() {
 }
 
 #[tokio::test]
-async fn scheduler_holds_a_write_for_one_millisecond_unless_configured() {
-    const OPTION: &str = "rbd_io_scheduler_simple_max_delay";
-    for (options, delay) in [(options(), "1"), (options().option(OPTION, "7"), "7")] {
-        let cluster = Cluster::connect(options).await.unwrap();
-        assert_eq!(cluster.conf_get(OPTION).unwrap(), delay);
-        cluster.shutdown().await;
-    }
-}
-
-#[tokio::test]
 async fn connecting_with_an_unknown_key_type_fails_and_reports_the_key_as_unreadable() {
     let keyring = std::env::temp_dir().join(format!("lus-key-{}", std::process::id()));
     std::fs::write(&keyring, "[client.admin]\n\tkey = YwAAAAAAAAAAABAAAAAAAAAAAAAAAAAAAAAAAA==\n").unwrap();
