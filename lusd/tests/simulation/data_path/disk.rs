@@ -29,7 +29,7 @@ pub(crate) const EXTENTS: usize = 3;
 pub(crate) const FUSED_EXTENT: usize = EXTENTS;
 /// A new reservation key of an NVMe host is logged as a write to this extent.
 pub(crate) const KEY_EXTENT: usize = EXTENTS + 1;
-/// The extents of sequential streams. The history of reads and snapshots does not cover them.
+/// The extents of the sequential streams of iSCSI hosts. The history of reads and snapshots does not cover them.
 pub(crate) const STREAM_EXTENTS: Range<usize> = KEY_EXTENT + 1..KEY_EXTENT + 17;
 /// Zeroing has no data, so its number is the count of its blocks beyond these. This much takes two steps: a query, then the discard.
 pub(crate) const ZEROED_BLOCKS_MIN: u64 = 128;
@@ -37,6 +37,17 @@ pub(crate) const ZEROED_BLOCKS_MIN: u64 = 128;
 const SOURCES: u64 = 512 << 20;
 /// The space for each such number: one extent for each of up to three LUs.
 const SOURCE_BYTES: u64 = 3 * EXTENT_BYTES as u64;
+
+/// The extents of the sequential streams of NVMe hosts. Each is a single block.
+pub(crate) const NVME_STREAM_EXTENTS: Range<usize> = 126..142;
+/// The offset of the first of them.
+const NVME_STREAMS: usize = NVME_STREAM_EXTENTS.start * NVME_EXTENT_BYTES;
+
+/// Returns the first block of an extent, for NVMe hosts.
+pub(crate) fn nvme_lba(extent: usize) -> u64 {
+    let whole = extent.min(NVME_STREAM_EXTENTS.start);
+    (whole * NVME_EXTENT_BYTES / BLOCK_BYTES + extent - whole) as u64
+}
 
 /// Returns the start of [`EXTENT_BYTES`] that hold `number` on `lu`, and that no copy may read on another LU.
 pub(crate) fn source_lba(lu: usize, number: u64) -> u64 {
@@ -128,8 +139,12 @@ pub(super) struct Image {
 
 impl Image {
     fn covered(&self, offset: u64, bytes: usize) -> Range<usize> {
-        let size = if self.protocol == Protocol::Iscsi { EXTENT_BYTES } else { NVME_EXTENT_BYTES };
-        offset as usize / size..(offset as usize + bytes).div_ceil(size)
+        let (first, offset, size) = match (self.protocol, offset as usize) {
+            (Protocol::Iscsi, offset) => (0, offset, EXTENT_BYTES),
+            (_, offset @ NVME_STREAMS..) => (NVME_STREAM_EXTENTS.start, offset - NVME_STREAMS, BLOCK_BYTES),
+            (_, offset) => (0, offset, NVME_EXTENT_BYTES),
+        };
+        first + offset / size..first + (offset + bytes).div_ceil(size)
     }
 
     /// Returns the step that `op` will be logged as, if any, and how long `op` takes.

@@ -17,7 +17,7 @@ use super::queue::IN_CAPSULE_BYTES;
 use super::world::World;
 use super::{DISKS, hold, seeds, sleep_ms};
 use crate::data_path::cluster::{DAEMONS, Revocation};
-use crate::data_path::disk::{EXTENTS, FUSED_EXTENT};
+use crate::data_path::disk::{EXTENTS, FUSED_EXTENT, NVME_STREAM_EXTENTS};
 use crate::data_path::log::{Event, Log};
 use crate::data_path::{Protocol, oracle};
 use crate::sim::{Sim, lock, report};
@@ -232,7 +232,9 @@ impl Round {
     async fn send_burst(&mut self, path: &Path) -> Vec<u64> {
         sleep_ms(1).await;
         let mut numbers = Vec::new();
-        for _ in 0..self.sim().number(8..=14) {
+        let stream =
+            self.world.has_streams.then(|| [Op::Write(1), Op::Write(1), Op::Read][self.sim().index(3)]);
+        for next in NVME_STREAM_EXTENTS.take(self.sim().number(8..=14) as usize) {
             let op = match self.sim().index(12) {
                 0 => Op::Read,
                 1 => Op::WriteZeroes,
@@ -249,9 +251,11 @@ impl Round {
                 _ if self.waits.contains(&Wait::Memory) => Op::Write(LARGE_BLOCKS),
                 _ => Op::Write(1),
             };
+            let op = stream.unwrap_or(op);
             let is_fused = matches!(op, Op::CompareAndWrite(_));
             let extent = if is_fused { FUSED_EXTENT } else { self.sim().index(EXTENTS) };
-            let is_other = !is_fused && op != Op::Register && self.sim().chance(150);
+            let extent = if stream.is_some() { next } else { extent };
+            let is_other = stream.is_none() && !is_fused && op != Op::Register && self.sim().chance(150);
             let disk = if is_other { (self.disk + 1) % DISKS } else { self.disk };
             let Some((number, task)) = self.world.issue(path, op, disk, extent) else {
                 continue;
@@ -354,7 +358,8 @@ impl Round {
                 _ = world.cluster.snapshot(disk, true, Duration::from_millis(1)).await
             });
         }
-        let uses = Vec::from_iter((0..EXTENTS).map(|extent| {
+        let extents = if self.world.has_streams { NVME_STREAM_EXTENTS } else { 0..EXTENTS };
+        let uses = Vec::from_iter(extents.map(|extent| {
             let (world, op) =
                 (self.world.clone(), if self.sim().chance(300) { Op::Read } else { Op::Write(1) });
             spawn_local(async move { world.execute(survivor, op, disk, extent).await })
@@ -386,18 +391,20 @@ impl Round {
     }
 }
 
-/// Runs one round for each kind of barrier.
-fn run(seed: u64, preempt_action: u32, coverage: &Coverage) -> Result<(), String> {
+/// Runs one round for each kind of barrier. Returns the number of merged writes.
+fn run(seed: u64, preempt_action: u32, has_streams: bool, coverage: &Coverage) -> Result<usize, String> {
     let log = Rc::<Log>::default();
     let disks = simulate(seed, async |cluster: Rc<Fabric>| {
         let (sim, hosts) = (cluster.sim.clone(), [0, 1].map(|host| Multipath::new(&cluster, host)));
         cluster.hand_over_in(1, sim.index(DAEMONS), 0).await;
+        cluster.lus.iter().for_each(|lu| lock(&lu.disk).merged_writes = has_streams.then_some(0));
         let world = Rc::new(World {
             cluster,
             hosts,
             log: log.clone(),
             preferred: Default::default(),
             has_remapped: Cell::new(false),
+            has_streams,
         });
         let first = sim.index(Kind::ALL.len());
         for index in (0..Kind::ALL.len()).map(|round| (first + round) % Kind::ALL.len()) {
@@ -421,14 +428,15 @@ fn run(seed: u64, preempt_action: u32, coverage: &Coverage) -> Result<(), String
         }
     })?;
     let violations = oracle::check(Protocol::Nvme, &log, &disks);
-    violations.first().map_or(Ok(()), |violation| Err(format!("LUS_SIM_SEED={seed}: {violation}")))
+    let merged = disks.iter().filter_map(|disk| disk.merged_writes).sum();
+    violations.first().map_or(Ok(merged), |violation| Err(format!("LUS_SIM_SEED={seed}: {violation}")))
 }
 
 #[test]
 fn no_command_outlives_a_barrier() {
     let (seeds, coverage) = (seeds(SEEDS), Coverage::default());
     let errors =
-        check_in_parallel(&seeds, |&seed| run(seed, reservation::PREEMPT_AND_ABORT, &coverage).err());
+        check_in_parallel(&seeds, |&seed| run(seed, reservation::PREEMPT_AND_ABORT, false, &coverage).err());
     assert!(errors.is_empty(), "{} of {} runs:\n{}", errors.len(), seeds.len(), errors.join("\n"));
     let pairs = Kind::ALL.into_iter().flat_map(|kind| Wait::ALL.map(|wait| (kind, wait)));
     let missed = Vec::from_iter(pairs.filter(|pair| !lock(&coverage).contains(pair)));
@@ -436,6 +444,17 @@ fn no_command_outlives_a_barrier() {
         missed.is_empty() || (seeds.len() as u64) < 3 * SEEDS,
         "no barrier met a waiting command: {missed:?}"
     );
+}
+
+#[test]
+fn no_member_of_a_merged_request_outlives_a_barrier() {
+    let (seeds, merged) = (seeds(SEEDS), Mutex::new(0));
+    let errors = check_in_parallel(&seeds, |&seed| {
+        let result = run(seed, reservation::PREEMPT_AND_ABORT, true, &Coverage::default());
+        result.map(|count| *lock(&merged) += count).err()
+    });
+    assert!(errors.is_empty(), "{} of {} runs:\n{}", errors.len(), seeds.len(), errors.join("\n"));
+    assert!(*lock(&merged) >= seeds.len(), "only {merged:?} writes were merged");
 }
 
 /// The writes reach a forwarder during read-only access, and wait there until access is back.
@@ -461,9 +480,11 @@ fn write_that_arrives_while_its_host_is_read_only_never_starts() {
 
 #[test]
 fn oracle_detects_that_a_preempt_without_abort_is_no_barrier() {
-    let is_detected = |seed| {
-        run(seed, reservation::PREEMPT, &Coverage::default())
-            .is_err_and(|fault| fault.contains("after PreemptAndAbort"))
-    };
-    assert!((0..3 * SEEDS).any(is_detected));
+    for has_streams in [false, true] {
+        let is_detected = |seed| {
+            run(seed, reservation::PREEMPT, has_streams, &Coverage::default())
+                .is_err_and(|fault| fault.contains("after PreemptAndAbort"))
+        };
+        assert!((0..3 * SEEDS).any(is_detected), "with streams: {has_streams}");
+    }
 }

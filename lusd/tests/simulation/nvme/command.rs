@@ -3,7 +3,7 @@
 use lus_load::nvme::request::{Request, op};
 
 use crate::data_path::disk::{
-    BLOCK_BYTES, KEY_EXTENT, NVME_EXTENT_BYTES, ZEROED_BLOCKS_MIN, pattern, source_lba,
+    BLOCK_BYTES, KEY_EXTENT, NVME_EXTENT_BYTES, ZEROED_BLOCKS_MIN, nvme_lba, pattern, source_lba,
 };
 
 /// Statuses: the type in the high byte, the code in the low byte.
@@ -84,7 +84,7 @@ impl Command {
     }
 
     pub(super) fn lba(self) -> u64 {
-        (self.extent * NVME_EXTENT_BYTES / BLOCK_BYTES) as u64
+        nvme_lba(self.extent)
     }
 
     /// Returns the first half of a fused command.

@@ -11,6 +11,7 @@ use super::fabric::Fabric;
 use super::host::{Multipath, PATHS, Path};
 use super::sleep_ms;
 use crate::data_path::cluster::SHARDS;
+use crate::data_path::disk::NVME_STREAM_EXTENTS;
 use crate::data_path::log::{End, Io, Log, Sent};
 use crate::sim::report;
 
@@ -22,10 +23,12 @@ pub(super) struct World {
     pub(super) preferred: [Cell<usize>; 2],
     /// Whether a namespace ID has passed to another disk.
     pub(super) has_remapped: Cell<bool>,
+    /// Whether the hosts also send sequential commands, which the disks merge.
+    pub(super) has_streams: bool,
 }
 
 impl World {
-    /// Sends a command at once, unless the path lacks the disk. The task returns the status.
+    /// Sends a command at once, unless the path lacks the disk. Streams use one queue. The task returns the status.
     pub(super) fn issue(
         self: &Rc<Self>,
         path: &Path,
@@ -34,7 +37,10 @@ impl World {
         extent: usize,
     ) -> Option<(u64, JoinHandle<Option<u16>>)> {
         let (nsid, sim) = (path.nsid(disk).filter(|_| !path.is_given_up())?, &self.cluster.sim);
-        let (number, queue) = (self.log.next_number(), sim.index(SHARDS));
+        let (number, queue) = (
+            self.log.next_number(),
+            if NVME_STREAM_EXTENTS.contains(&extent) { 0 } else { sim.index(SHARDS) },
+        );
         let command = Command { op, disk, extent, number };
         let responded = path.submit(queue, command);
         let (issued, arrived) = (sim.now(), path.queues[queue].last_arrival.get());
