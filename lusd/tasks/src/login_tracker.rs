@@ -192,6 +192,11 @@ impl LoginTracker {
         self.due.notified().await;
     }
 
+    /// Makes the next call of [`due`](Self::due) return at once.
+    pub fn wake_writer(&self) {
+        self.due.notify_one();
+    }
+
     /// Returns the logins and logouts that still have to be written to RADOS. With `all`, also includes the logins that
     /// were already written, if their hosts are connected. Any other host may have been forgotten on purpose.
     pub fn to_write(&self, all: bool) -> RecordChanges {

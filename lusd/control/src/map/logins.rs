@@ -15,9 +15,13 @@
 
 use lus_map::logins::portal_id;
 use lusd_common::backoff::Backoff;
+use std::collections::HashSet;
+use std::convert::identity;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use lus_map::change::known;
 use lus_map::{
     Change, Code, DaemonId, Epoch, InstanceKey, Iqn, Login, LoginWatermark, Logins, LunMapping, LusMap,
@@ -34,6 +38,8 @@ use super::errors::is_map_lost;
 
 /// Delay before a failed operation is retried.
 const RETRY: Duration = Duration::from_secs(1);
+/// The number of logouts that are written at the same time.
+const LOGOUTS_IN_FLIGHT: usize = 32;
 /// Interval at which the leader checks whether the numbers of unmapped LUNs can be released for reuse. It doubles up to
 /// `RELEASE_INTERVAL_MAX`.
 const RELEASE_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), RELEASE_INTERVAL_MAX);
@@ -192,7 +198,8 @@ impl LoginRecorder {
         let lists = self.is_behind(epoch) && Instant::now() >= complete_from;
         let due = self.login_tracker.to_write(lists);
         if due != RecordChanges::default() {
-            self.write(&due).await?;
+            debug!(entered = due.enter.len(), left = due.leave.len(), "updating the login record");
+            self.write(due).await?;
             self.release_interval = RELEASE_BACKOFF;
             self.release_at = Instant::now();
         }
@@ -213,43 +220,71 @@ impl LoginRecorder {
         Ok(())
     }
 
-    async fn write(&self, due: &RecordChanges) -> Result<(), StoreError> {
-        let when = self.store.origin().when;
-        let login = |names, since| to_login(names, &self.me.id, since, when);
-        let entered: Vec<Login> =
-            due.enter.iter().filter_map(|(names, since)| login(names, *since)).collect();
-        self.logins.add_logins(&entered).await?;
-        // When a host logs out from this daemon, also record it as logged out from the daemons that are not up. The
-        // host cannot log out from those itself.
-        let map = self.maps.borrow().clone();
-        let down = map.daemons().filter(|daemon| !daemon.state.is_up()).map(|daemon| &daemon.id);
-        let down: Vec<&DaemonId> = down.collect();
-        for left in due.leave.iter().filter_map(|names| login(names, map.epoch())) {
-            // Nor can it log out from a daemon or floating portal that has been removed. An entry from a later epoch
-            // than this map may belong to a new one.
-            let mut removed = self.logins.read_host(&left.target, &left.initiator).await?;
-            removed.retain(|login| {
-                let has_portal = login.floating_portal().is_some_and(|ip| map.floating_portal(ip).is_some());
-                login.since <= map.epoch() && !has_portal && map.daemon(&login.daemon).is_none()
-            });
-            let daemons = down
-                .iter()
-                .copied()
-                .filter(|_| left.floating_portal().is_none())
-                .chain(removed.iter().map(|login| &login.daemon))
-                .chain([&left.daemon])
-                .collect::<Vec<_>>();
-            // An open target accepts any initiator name, so remember logouts only for hosts that are configured in the
-            // map.
-            if left.initiator.parse().is_ok_and(|host| map.host(&left.target, &host).is_some()) {
-                self.logins.record_logout(&left, daemons).await?;
-            } else {
-                self.logins.remove_login(&left.target, &left.initiator, daemons).await?;
+    /// Writes the logins, and then the logouts. Meanwhile, new logins of other hosts do not wait for those logouts.
+    async fn write(&self, due: RecordChanges) -> Result<(), StoreError> {
+        self.write_logins(due.enter).await?;
+        let due = RecordChanges { enter: Vec::new(), leave: due.leave };
+        let leaving = HashSet::<_>::from_iter(due.leave.iter().map(|(target, host, _)| (target, host)));
+        let (mut logouts, mut has_more) = (pin!(self.write_logouts(&due)), false);
+        let written = loop {
+            tokio::select! {
+                biased;
+                written = &mut logouts => break written,
+                () = self.login_tracker.due() => has_more = true,
             }
+            let mut enter = self.login_tracker.to_write(false).enter;
+            enter.retain(|((target, host, _), _)| !leaving.contains(&(target, host)));
+            if let Err(error) = self.write_logins(enter).await {
+                break logouts.await.and(Err(error));
+            }
+        };
+        if has_more && written.is_ok() {
+            self.login_tracker.wake_writer();
         }
-        debug!(entered = entered.len(), left = due.leave.len(), "login record updated");
+        written
+    }
+
+    async fn write_logins(&self, enter: Vec<(Names, Epoch)>) -> Result<(), StoreError> {
+        let when = self.store.origin().when;
+        let entered = enter.iter().filter_map(|(names, since)| to_login(names, &self.me.id, *since, when));
+        self.logins.add_logins(&Vec::from_iter(entered)).await?;
+        self.login_tracker.mark_written(&RecordChanges { enter, leave: Vec::new() });
+        Ok(())
+    }
+
+    /// Returns only when no removal is in flight, because one could otherwise overtake its host's next login.
+    async fn write_logouts(&self, due: &RecordChanges) -> Result<(), StoreError> {
+        let (map, when) = (self.maps.borrow().clone(), self.store.origin().when);
+        for hosts in due.leave.chunks(LOGOUTS_IN_FLIGHT) {
+            let left = hosts.iter().filter_map(|names| to_login(names, &self.me.id, map.epoch(), when));
+            join_all(left.map(|left| self.write_logout(&map, left)))
+                .await
+                .into_iter()
+                .try_for_each(identity)?;
+        }
         self.login_tracker.mark_written(due);
         Ok(())
+    }
+
+    async fn write_logout(&self, map: &LusMap, left: Login) -> Result<(), StoreError> {
+        // When a host logs out from this daemon, also record it as logged out from the daemons that are not up. The
+        // host cannot log out from those itself.
+        let down = map.daemons().filter(|daemon| !daemon.state.is_up() && left.floating_portal().is_none());
+        let mut daemons = Vec::from_iter(down.map(|daemon| &daemon.id).chain([&left.daemon]));
+        // Nor can it log out from a daemon or floating portal that has been removed. An entry from a later epoch
+        // than this map may belong to a new one.
+        let mut removed = self.logins.read_host(&left.target, &left.initiator).await?;
+        removed.retain(|login| {
+            let has_portal = login.floating_portal().is_some_and(|ip| map.floating_portal(ip).is_some());
+            login.since <= map.epoch() && !has_portal && map.daemon(&login.daemon).is_none()
+        });
+        daemons.extend(removed.iter().map(|login| &login.daemon));
+        // An open target accepts any initiator name, so remember logouts only for hosts that are configured in the map.
+        if left.initiator.parse().is_ok_and(|host| map.host(&left.target, &host).is_some()) {
+            self.logins.record_logout(&left, daemons).await
+        } else {
+            self.logins.remove_login(&left.target, &left.initiator, daemons).await
+        }
     }
 
     /// Handles the hosts and LUNs that were removed from the map since the last call. Deletes the hosts' recorded

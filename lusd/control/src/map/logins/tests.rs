@@ -162,6 +162,30 @@ async fn last_logout_time_is_stored_only_while_the_host_is_configured_on_the_tar
 }
 
 #[tokio::test(start_paused = true)]
+async fn login_waits_only_for_the_logout_of_its_own_host() {
+    const READ: Duration = Duration::from_millis(100);
+    let fixture = Fixture::new(false).await;
+    seconds(1).await;
+    fixture.memory.delay_reads(READ);
+    let log_in = async |host: &str| {
+        let (started, login) = (Instant::now(), fixture.tracker.enter(TARGET, host, [1; 6]));
+        assert!(login.wait_recorded().await);
+        (login, started.elapsed())
+    };
+    for host in ["a", "b", "c", "d", "e"] {
+        let (login, waited) = log_in(host).await;
+        assert!(waited < READ * 3 / 2, "{host} has waited for {waited:?}");
+        login.log_out();
+        tokio::time::sleep(READ / 10).await;
+    }
+    let _again = log_in("e").await;
+    seconds(1).await;
+    let target = TARGET.parse().unwrap();
+    let logins = LoginStore::new(fixture.store.objects()).read(std::slice::from_ref(&target)).await.unwrap();
+    assert_eq!(Vec::from_iter(logins.for_target(&target).map(|login| login.initiator.as_str())), ["e"]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn failed_write_of_a_login_is_retried_so_the_hosts_unmapped_lun_is_not_reused() {
     let fixture = Fixture::new(false).await;
     seconds(1).await;
