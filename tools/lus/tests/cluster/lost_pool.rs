@@ -634,6 +634,21 @@ fn restore_of_lost_secrets_leaves_only_a_restriction_for_a_host_that_it_drops() 
 }
 
 #[test]
+fn restore_of_lost_secrets_keeps_the_locks_of_its_backup() {
+    let site = Site::new();
+    site.run(&format!("host add {TARGET} {HOST}"));
+    site.run(&format!("host auth set {TARGET} {HOST}"));
+    site.lose_secrets();
+    site.run("init --reset-secrets");
+    site.back_up("locked");
+    site.run(&format!("host rm {TARGET} {HOST} {SURE}"));
+    site.run(&format!("host add {TARGET} {HOST}"));
+    site.lose_secrets();
+    site.restore("locked");
+    assert!(site.f.lus(&format!("host ls {TARGET}")).data().contains("locked"));
+}
+
+#[test]
 fn map_stays_if_its_lost_secrets_cannot_be_restored() {
     let site = Site::new();
     site.run("discovery auth set");

@@ -178,7 +178,7 @@ impl SecretsRestore {
             Self::Lock { subjects, .. } => (&empty, &subjects[..]),
         };
         let mut interim = lost.map(|map| newly_exposed(map, Some(restored), saved)).unwrap_or_default();
-        interim.retain(|subject| !missing.contains(subject));
+        interim.retain(|subject| !missing.contains(subject) && saved.chap(subject).is_none());
         let mut locks = Vec::new();
         for subject in missing.iter().chain(&interim) {
             let random = Credentials::new(auth::default_names(subject).0, auth::generate_for(subject)?)?;
