@@ -38,14 +38,14 @@ const SOURCES: u64 = 512 << 20;
 /// The space for each such number: one extent for each of up to three LUs.
 const SOURCE_BYTES: u64 = 3 * EXTENT_BYTES as u64;
 
-/// The extents of the sequential streams of NVMe hosts. Each is a single block.
+/// The extents of the sequential streams of NVMe hosts. Each is a single block if the disk wants merged writes.
 pub(crate) const NVME_STREAM_EXTENTS: Range<usize> = 126..142;
 /// The offset of the first of them.
 const NVME_STREAMS: usize = NVME_STREAM_EXTENTS.start * NVME_EXTENT_BYTES;
 
 /// Returns the first block of an extent, for NVMe hosts.
 pub(crate) fn nvme_lba(extent: usize) -> u64 {
-    let whole = extent.min(NVME_STREAM_EXTENTS.start);
+    let whole = if NVME_STREAM_EXTENTS.contains(&extent) { NVME_STREAM_EXTENTS.start } else { extent };
     (whole * NVME_EXTENT_BYTES / BLOCK_BYTES + extent - whole) as u64
 }
 
@@ -138,10 +138,12 @@ pub(super) struct Image {
 }
 
 impl Image {
-    fn covered(&self, offset: u64, bytes: usize) -> Range<usize> {
+    fn covered(&self, disk: &Disk, offset: u64, bytes: usize) -> Range<usize> {
         let (first, offset, size) = match (self.protocol, offset as usize) {
             (Protocol::Iscsi, offset) => (0, offset, EXTENT_BYTES),
-            (_, offset @ NVME_STREAMS..) => (NVME_STREAM_EXTENTS.start, offset - NVME_STREAMS, BLOCK_BYTES),
+            (_, offset @ NVME_STREAMS..) if disk.merged_writes.is_some() => {
+                (NVME_STREAM_EXTENTS.start, offset - NVME_STREAMS, BLOCK_BYTES)
+            }
             (_, offset) => (0, offset, NVME_EXTENT_BYTES),
         };
         first + offset / size..first + (offset + bytes).div_ceil(size)
@@ -152,16 +154,16 @@ impl Image {
         let (mut disk, now, is_nvme) = (lock(&self.disk), self.sim.now(), self.protocol == Protocol::Nvme);
         let step = match *op {
             Primitive::Write { offset, ref data } => {
-                let written = self.covered(offset, data.len());
+                let written = self.covered(&disk, offset, data.len());
                 let compared = disk.compared.filter(|_| written.start == FUSED_EXTENT);
                 Some((data.chunk().get_u64(), written, compared))
             }
             Primitive::WriteSame { offset, len, ref pattern } => {
-                Some((pattern.chunk().get_u64(), self.covered(offset, len as usize), None))
+                Some((pattern.chunk().get_u64(), self.covered(&disk, offset, len as usize), None))
             }
             Primitive::WriteZeroes { offset, len, .. } => {
                 let number = len / BLOCK_BYTES as u64 - ZEROED_BLOCKS_MIN;
-                Some((number, self.covered(offset, len as usize), disk.queried.remove(&(offset, len))))
+                Some((number, self.covered(&disk, offset, len as usize), disk.queried.remove(&(offset, len))))
             }
             Primitive::Mapped { offset, len } => {
                 disk.queried.insert((offset, len), now);
@@ -171,7 +173,7 @@ impl Image {
             Primitive::Read { offset: offset @ SOURCES.., .. } if !is_nvme => {
                 Some(((offset - SOURCES) / SOURCE_BYTES, 0..0, None))
             }
-            Primitive::Read { offset, len } if self.covered(offset, len).start == FUSED_EXTENT => {
+            Primitive::Read { offset, len } if self.covered(&disk, offset, len).start == FUSED_EXTENT => {
                 disk.compared = Some(now);
                 None
             }
@@ -210,7 +212,8 @@ impl Image {
             }
             return pattern(self.lu, number, bytes);
         }
-        let (disk, extents) = (lock(&self.disk), self.covered(offset, bytes));
+        let disk = lock(&self.disk);
+        let extents = self.covered(&disk, offset, bytes);
         let data = extents.clone().map(|at| pattern(self.lu, disk.number_in(at), bytes / extents.len()));
         data.collect::<Vec<_>>().concat().into()
     }
@@ -271,7 +274,7 @@ impl Backend for Image {
         let ((step, delay), mut end) = (self.start(&op), offset);
         let steps = parts.iter().map(|part| {
             end += part.len() as u64;
-            let written = self.covered(end - part.len() as u64, part.len());
+            let written = self.covered(&lock(&self.disk), end - part.len() as u64, part.len());
             Step { number: part.chunk().get_u64(), written, ..step.clone().unwrap() }
         });
         self.execute(shard, op, token, steps.collect(), delay)
