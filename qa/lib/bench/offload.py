@@ -158,19 +158,28 @@ def holes(setup: Setup) -> Figures:
 
 
 def ends(setup: Setup) -> Figures:
-    """Reads of 4 KiB at depth 1, in an object of which only the first MiB is written: behind that part, and within it."""
+    """Reads of 4 KiB at depth 1, in an object of which only the first MiB is written: behind that part, and within it. Then in an object that does not exist."""
     size, result = 4 * KIB, {}
-    with setup.maker.created("ends", OBJECT) as disk:
-        data = _fill(disk, MIB) + bytes(OBJECT - MIB)
+    with setup.maker.created("ends", 2 * OBJECT) as disk:
+        data = _fill(disk, MIB) + bytes(2 * OBJECT - MIB)
 
         def read(at: int) -> None:
             qa.require(disk.read(at, size) == data[at : at + size], f"wrong data at {at}")
 
-        for name, start in (("end", 2 * MIB), ("data", 0)):
+        for name, start in (("end", 2 * MIB), ("data", 0), ("hole", OBJECT)):
             offsets = range(start, start + MIB, 4 * size)
             read(start)
             result[f"{name}_ms"] = setup.timed(_each(read, offsets)) / len(offsets)
     return result | {"end/data": result["end_ms"] / result["data_ms"]}
+
+
+def logins(setup: Setup) -> Figures:
+    """200 new hosts log in and out, one after another."""
+    count = 200
+    with setup.maker.created("logins", OBJECT) as disk:
+        assert isinstance(disk, offload_disks.ScsiDisk)
+        spent = setup.timed(_each(disk.visit, range(count)))
+    return {"all_ms": spent, "round_trips": spent / count / setup.delay_ms} if setup.delay_ms else {"all_ms": spent}
 
 
 def clone(setup: Setup) -> Figures:
@@ -217,6 +226,7 @@ ROWS = {
     "copy": Row(copy, 100, "offloaded/host", 1.3, SIDES),
     "holes": Row(holes, 1, "copy/read", 1.3),
     "ends": Row(ends, 4, "end/data", 1.2),
+    "logins": Row(logins, 10, "round_trips", 3, ("lusd", "tgt")),
     "clone": Row(clone, 1, "1M_sent_mib", 1.1),
 }
 # NVMe Copy is as fast as EXTENDED COPY, apart from noise.

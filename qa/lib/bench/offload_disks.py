@@ -12,7 +12,7 @@ import clusters
 import nvme_host
 import qa
 from bench import sides
-from initiator import Initiator
+from initiator import Initiator, Session
 
 BLOCK = 512
 # Without this option, librbd would ignore the discards of less than 64 KiB, which lusd executes.
@@ -58,6 +58,10 @@ class ScsiDisk(Disk):
         self._wwn = self._host.wwn(self._lun)
         self.copy = self._copy if has_copy else None
         self.compare_and_write = self._compare_and_write
+
+    def visit(self, number: int) -> None:
+        """Another host logs in and out."""
+        Session(self._host.portals[0], self._host.target, f"{qa.IQN}:visitor-{number}", None).close()
 
     def _execute(self, host: Initiator, name: str, opcode: int, extent: Extent, data: bytes = b"", size: int = 0) -> bytes:
         return host.execute(name, self._lun, struct.pack(">BxQI2x", opcode, extent[0] // BLOCK, extent[1] // BLOCK), data, size)
