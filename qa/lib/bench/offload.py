@@ -158,7 +158,7 @@ def holes(setup: Setup) -> Figures:
 
 
 def ends(setup: Setup) -> Figures:
-    """Reads of 4 KiB at depth 1, in an object of which only the first MiB is written: behind that part, and within it. Then in an object that does not exist."""
+    """Reads of 4 KiB at depth 1, in an object of which only the first MiB is written: behind that part, and within it. Then in a missing object."""
     size, result = 4 * KIB, {}
     with setup.maker.created("ends", 2 * OBJECT) as disk:
         data = _fill(disk, MIB) + bytes(2 * OBJECT - MIB)
